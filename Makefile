@@ -137,7 +137,7 @@ bench-names: build
 
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build
-	$(ROOT) $(BIN)/meshlab scale
+	$(ROOT) $(BIN)/meshlab scale $(SCALE)
 
 lint:
 	@scripts/setup lint

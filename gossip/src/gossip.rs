@@ -16,6 +16,7 @@ use crate::frames::{Frame, Hello, Name, Version};
 use crate::limits::{FLUSH_BURST, FLUSH_INTERVAL, MAX_FRAME};
 use crate::link::{Link, LinkSet};
 use crate::membership::{Health, MemberEntry, Members, SELF};
+use crate::overload::Lag;
 use crate::routing::Routes;
 use crate::routing::message::EarlyMessage;
 use crate::store::delta_cache::DeltaCache;
@@ -53,6 +54,9 @@ pub struct Gossip {
     pub(crate) needs_flush: bool,
     /// Flush rate limiter: the earliest next flush. Each flush adds [`FLUSH_INTERVAL`].
     flushes: Instant,
+    /// The end of the overload backoff that follows a batch of updates.
+    pub(crate) next_batch: Instant,
+    pub(crate) lag: Lag,
     /// Frames waiting for the driver.
     queued: usize,
     /// Reusable encode buffer.
@@ -86,6 +90,7 @@ pub struct Gossip {
     pub(crate) inbox: usize,
     pub(crate) early: Vec<EarlyMessage>,
     pub(crate) counters: Counters,
+    pub(crate) signature_checks: u64,
     pub(crate) undecodable: AtomicU64,
     served: PeerId,
 }
@@ -118,6 +123,8 @@ impl Gossip {
             pull_sequence: 0,
             needs_flush: false,
             flushes: full_flush_burst(now),
+            next_batch: now,
+            lag: Lag::default(),
             queued: 0,
             encode_buffer: Vec::new(),
             fresh: BTreeMap::new(),
@@ -139,6 +146,7 @@ impl Gossip {
             inbox: 0,
             early: Vec::new(),
             counters: Counters::default(),
+            signature_checks: 0,
             undecodable: AtomicU64::new(0),
             served: id,
             identity,
@@ -299,6 +307,12 @@ impl Gossip {
         Counters { undecodable, ..self.counters }
     }
 
+    /// Returns how many signatures of manifests and messages were checked.
+    #[must_use]
+    pub const fn signature_checks(&self) -> u64 {
+        self.signature_checks
+    }
+
     pub(crate) fn own_replica(&self) -> &Replica {
         let own = self.members.get(SELF).and_then(|known| known.replica.as_ref());
         own.expect("the local replica is created at startup and never removed")
@@ -393,7 +407,11 @@ impl Gossip {
         }
         self.needs_flush = false;
         self.flushes = next_flush + FLUSH_INTERVAL;
-        self.flush_updates(now);
+        if now >= self.next_batch {
+            self.flush_updates(now);
+        } else {
+            self.arm(self.next_batch);
+        }
         self.flush_pulls(now);
     }
 }

@@ -32,6 +32,7 @@ pub mod limits;
 mod link;
 mod membership;
 pub mod neighbours;
+mod overload;
 mod routing;
 mod store;
 mod sync;

@@ -99,7 +99,7 @@ impl Gossip {
     fn arm_all(&mut self, now: Instant) {
         let links = self.links.values().map(|link| link.liveness.timeout());
         let pulled = (!self.pulls.is_empty()).then_some(self.beat);
-        let next_flush = self.next_flush(now);
+        let next_flush = self.next_flush(now).max(self.next_batch);
         let announced = self.links.values().filter_map(|link| Some(link.announces_at(now)?.max(next_flush)));
         let timers = links.chain(announced).chain(self.members.timeout()).chain(self.sign_at).chain(pulled);
         let quiet = self.recovery_deadline.filter(|until| *until > now);
@@ -132,7 +132,7 @@ impl Gossip {
         if heartbeat.probe || passive && !agrees {
             self.send_heartbeat(from, false);
         }
-        let settled = now >= self.installed + SETTLED;
+        let settled = now >= self.installed + SETTLED + 2 * self.backoff();
         self.needs_flush |= agrees;
         if self.links.get_mut(&from).is_some_and(|link| link.anti_entropy.compare(now, agrees, settled)) {
             self.start_anti_entropy(now, from);

@@ -34,16 +34,30 @@ pub(crate) struct Liveness {
     silent: bool,
     /// This end suppresses its heartbeats while it receives the neighbour's.
     passive: bool,
+    /// Extends the heartbeat timeout while this node is overloaded.
+    grace: Duration,
 }
 
 impl Liveness {
     /// All links of a node share `next_heartbeat`, so that one wakeup serves them all.
     pub(crate) const fn new(now: Instant, next_heartbeat: Instant, passive: bool) -> Self {
-        Self { last_received: now, next_heartbeat, next_probe: now, up: true, silent: false, passive }
+        Self {
+            last_received: now,
+            next_heartbeat,
+            next_probe: now,
+            up: true,
+            silent: false,
+            passive,
+            grace: Duration::ZERO,
+        }
     }
 
     pub(crate) const fn is_up(&self) -> bool {
         self.up
+    }
+
+    pub(crate) const fn set_grace(&mut self, grace: Duration) {
+        self.grace = grace;
     }
 
     /// Extends the timeouts by a local stall.
@@ -78,7 +92,7 @@ impl Liveness {
             self.next_heartbeat = now + HEARTBEAT;
             Some(LivenessAction::Heartbeat)
         } else if self.probe_at().is_some_and(|at| now >= at) {
-            self.next_probe = now + PROBE;
+            self.next_probe = now + PROBE + self.grace / 4;
             Some(LivenessAction::Probe)
         } else {
             None
@@ -92,7 +106,7 @@ impl Liveness {
     }
 
     fn down_at(&self) -> Instant {
-        self.last_received + HEARTBEAT + HEARTBEAT_TIMEOUT
+        self.last_received + HEARTBEAT + HEARTBEAT_TIMEOUT + self.grace
     }
 
     /// Probing ends when the driver has been told to close the link.

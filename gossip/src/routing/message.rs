@@ -48,6 +48,7 @@ impl Gossip {
                 self.keep_early(now, from, message);
                 return Ok(());
             };
+            self.signature_checks += 1;
             if !message.is_valid(key) {
                 return Err(ReceiveError::Forged(message.source));
             }
@@ -72,6 +73,7 @@ impl Gossip {
         let is_known = |early: &mut EarlyMessage| members.public_key(early.message.source).is_some();
         let known: Vec<EarlyMessage> = self.early.extract_if(.., is_known).collect();
         for EarlyMessage { message, .. } in known {
+            self.signature_checks += 1;
             if self.members.public_key(message.source).is_some_and(|key| message.is_valid(key)) {
                 self.deliver(message.source, message.topic, message.payload);
             } else {

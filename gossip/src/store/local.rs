@@ -107,6 +107,7 @@ impl Gossip {
         if !self.is_foreign(manifest.version.short_version()) {
             return Ok(());
         }
+        self.signature_checks += 1;
         if manifest.origin != self.identity.public_key() || !manifest.is_valid() {
             return Err(ReceiveError::Forged(self.id));
         }

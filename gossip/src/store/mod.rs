@@ -131,7 +131,7 @@ impl Gossip {
         self.unsigned.insert(name);
         self.unsigned_size += size;
         self.urgent |= delay.is_zero();
-        let between = if links_changed { LINK_SIGN_INTERVAL } else { SIGN_INTERVAL };
+        let between = if links_changed { LINK_SIGN_INTERVAL } else { SIGN_INTERVAL }.max(self.backoff());
         let due = self.signed.map_or(now, |signed| now.max(signed + between)).max(now + delay);
         self.sign_at = Some(self.sign_at.map_or(due, |at| at.min(due)));
         self.arm(due);

@@ -55,6 +55,7 @@ impl Gossip {
             return Ok(());
         }
         let delta: Delta = frame::decode(bytes, MAX_FRAME)?;
+        self.signature_checks += 1;
         if !self.pool.is_signed(&manifest) {
             return Err(ReceiveError::Forged(origin));
         }

@@ -100,6 +100,10 @@ impl Gossip {
     pub(crate) fn flush_updates(&mut self, now: Instant) {
         let waits = |link: &Link| !link.push_queue.is_empty() || link.announces_at(now).is_some_and(|at| at <= now);
         let waiting: Vec<PeerId> = self.links.iter().filter(|(_, link)| waits(link)).map(|(peer, _)| *peer).collect();
+        let backoff = self.backoff();
+        if !waiting.is_empty() && !backoff.is_zero() {
+            self.next_batch = now + backoff;
+        }
         for to in waiting {
             self.flush_link(now, to);
             self.announce(now, to);

@@ -105,6 +105,7 @@ impl Gossip {
         if self.members.of(origin).is_some_and(|held| held.version() >= manifest.version) && origin != self.id {
             return Ok(());
         }
+        self.signature_checks += 1;
         if !self.pool.is_signed(&manifest) {
             return Err(ReceiveError::Forged(origin));
         }

@@ -1,4 +1,4 @@
-//! Tests that a large mesh delays low-priority updates but not urgent ones.
+//! Tests that a large mesh delays low-priority updates but not urgent ones, and that an overloaded node backs off.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -122,4 +122,52 @@ fn urgent_updates_do_not_wait_for_low_priority_ones() {
     fixture.gossip.put::<FreeSpace>(fixture.now, &(), &FreeSpaceRecord { log2: Some(1) }).expect("it fits");
     let told = (0..3).find(|_| !fixture.pass(Duration::from_millis(10)).is_empty());
     assert!(told.is_some(), "the urgent update was delayed");
+}
+
+fn lagging(lag_ms: u64) -> Fixture {
+    let mut fixture = Fixture::new();
+    (0..50).for_each(|_| fixture.gossip.record_lag(Duration::from_millis(lag_ms)));
+    fixture
+}
+
+#[test]
+fn an_overloaded_node_relays_all_updates_in_fewer_frames() {
+    let frames = |lag_ms| {
+        let Fixture { mut gossip, mut now } = lagging(lag_ms);
+        let (mut frames, mut updates) = (0, 0);
+        for step in 0..70 {
+            now += Duration::from_millis(50);
+            if step < 40 {
+                gossip.receive(now, id(SPARE), &frame::encode(&linked(200 + step, &[]))).expect("valid frame");
+            }
+            if gossip.poll_timeout().is_some_and(|at| at <= now) {
+                gossip.handle_timeout(now);
+            }
+            if step == 0 {
+                // A neighbour that no other member serves.
+                gossip.link_up(now, id(255), identity(255).public_key());
+            }
+            for sent in std::iter::from_fn(|| gossip.poll_transmit()).filter(|sent| sent.to == id(255)) {
+                if let Ok(Frame::Changes(changes)) = frame::decode(&sent.frame, MAX_FRAME) {
+                    (frames, updates) = (frames + 1, updates + changes.len());
+                }
+            }
+        }
+        assert_eq!(updates, 39);
+        frames
+    };
+    assert_eq!(frames(1), 39);
+    assert!(frames(150) <= 4);
+}
+
+#[test]
+fn an_overloaded_node_waits_longer_for_a_silent_peer() {
+    let down_after_ms = |lag_ms| {
+        let Fixture { mut gossip, now } = lagging(lag_ms);
+        (0..10_000).step_by(100).find(|ms| {
+            gossip.handle_timeout(now + Duration::from_millis(*ms));
+            gossip.live_links().is_empty()
+        })
+    };
+    assert_eq!([1, 500].map(down_after_ms), [Some(4000), Some(9000)]);
 }

@@ -109,11 +109,23 @@ impl OwnPrefixes {
 
 /// The prefix that each member advertises. A member's range counts only if it is a /48 that is disjoint from `local`,
 /// because any other would let it choose another node's prefix.
-pub(crate) fn advertised_prefixes(local: Ipv6Net, members: &BTreeMap<PeerId, Member>) -> Prefixes6 {
+///
+/// A member that is unchanged from `before` keeps its prefix in `known`, which saves the hashing.
+pub(crate) fn advertised_prefixes(
+    local: Ipv6Net,
+    members: &BTreeMap<PeerId, Member>,
+    before: &BTreeMap<PeerId, Member>,
+    known: &Prefixes6,
+) -> Prefixes6 {
     let is_valid =
         |range: &Ipv6Net| range.prefix_len() == MAX_RANGE6 && !local.contains(range) && !range.contains(&local);
     let range = |member: &Member| member.ranges.map(|ranges| ranges.v6).filter(is_valid).unwrap_or(local);
-    members.iter().map(|(peer, member)| (*peer, prefix_in_use(range(member), *peer, member.own6))).collect()
+    let prefix = |peer: PeerId, member: &Member| {
+        let is_unchanged = before.get(&peer).is_some_and(|old| (old.ranges, old.own6) == (member.ranges, member.own6));
+        let cached = known.get(&peer).copied().filter(|_| is_unchanged);
+        cached.unwrap_or_else(|| prefix_in_use(range(member), peer, member.own6))
+    };
+    members.iter().map(|(peer, member)| (*peer, prefix(*peer, member))).collect()
 }
 
 #[cfg(test)]

@@ -145,6 +145,7 @@ impl Ipam {
     }
 
     fn on_members(&mut self, members: BTreeMap<PeerId, Member>, out: &mut Decision) {
+        let prefixes6 = advertised_prefixes(self.config.range6, &members, self.peers.members(), self.space.prefixes6());
         let ring_changed = self.ring.on_members(&members);
         let any_arrived = self.peers.update(self.now, members);
         if any_arrived {
@@ -152,7 +153,7 @@ impl Ipam {
         }
         self.requester.on_members(&self.peers, any_arrived);
         self.donor.on_members(&self.peers);
-        self.update_prefixes6(advertised_prefixes(self.config.range6, self.peers.members()));
+        self.update_prefixes6(prefixes6);
         self.bootstrap.update_voters(view!(self));
         self.update_removed();
         self.removals.on_members(&self.peers);

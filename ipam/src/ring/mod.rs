@@ -35,8 +35,9 @@ pub(crate) struct RingState {
     remote: RemoteEntries,
     held: Ring,
     merged: Ring,
-    /// The owners in `merged`.
-    owners: BTreeSet<PeerId>,
+    /// Caches that are derived from `merged` on demand.
+    owners: OnceCell<BTreeSet<PeerId>>,
+    ownership: OnceCell<Arc<Ownership>>,
     /// The number of addresses that this node owns in `held`.
     owned: u64,
     cache: Cache,
@@ -45,7 +46,6 @@ pub(crate) struct RingState {
 /// Values that the daemon reads after every decision. Caching keeps the cost of a lease independent of the ring's size.
 #[derive(Debug, Default)]
 struct Cache {
-    ownership: OnceCell<Arc<Ownership>>,
     other_ranges: OnceCell<Arc<Ownership>>,
     conflict: OnceCell<Option<String>>,
     rejected: OnceCell<(usize, usize)>,
@@ -55,7 +55,16 @@ impl RingState {
     pub(crate) fn new(config: &Config, id: Option<RingId>) -> Self {
         let remote = RemoteEntries::new(config.range4, config.max_prefix_len(), id);
         let (me, held, merged) = (config.identity.peer_id(), Ring::default(), Ring::default());
-        Self { me, remote, held, merged, owners: BTreeSet::new(), owned: 0, cache: Cache::default() }
+        Self {
+            me,
+            remote,
+            held,
+            merged,
+            owners: OnceCell::new(),
+            ownership: OnceCell::new(),
+            owned: 0,
+            cache: Cache::default(),
+        }
     }
 
     /// Reloads the held blocks.
@@ -68,14 +77,26 @@ impl RingState {
     /// Replaces one peer's entries. Returns whether the ring changed.
     pub(crate) fn on_entries(&mut self, origin: PeerId, entries: Vec<(Ipv4Net, RingPart)>) -> bool {
         let changed = self.remote.update(origin, entries);
-        self.refresh(changed)
+        self.clear_cache();
+        if changed {
+            // Merging is commutative and idempotent, so this equals a full merge.
+            for (prefix, order) in self.remote.valid_entries(origin) {
+                self.merged.merge(prefix, order);
+            }
+            (self.owners, self.ownership) = Default::default();
+        }
+        changed
     }
 
     /// Revalidates entries against all members' keys and ranges. Returns whether the ring changed.
     pub(crate) fn on_members(&mut self, members: &BTreeMap<PeerId, Member>) -> bool {
         let changed = self.remote.set_keys(members.iter().map(|(peer, member)| (*peer, member.key)).collect());
         self.remote.set_ranges(members.iter().filter_map(|(peer, member)| Some((*peer, member.ranges?.v4))));
-        self.refresh(changed)
+        self.clear_cache();
+        if changed {
+            self.merge();
+        }
+        changed
     }
 
     pub(crate) fn switch(&mut self, id: RingId) {
@@ -94,14 +115,6 @@ impl RingState {
         self.cache = Cache::default();
     }
 
-    fn refresh(&mut self, changed: bool) -> bool {
-        self.clear_cache();
-        if changed {
-            self.merge();
-        }
-        changed
-    }
-
     fn merge(&mut self) {
         self.clear_cache();
         self.merged = self.remote.ring().clone();
@@ -109,7 +122,7 @@ impl RingState {
         for (prefix, order) in self.held.iter().filter(|(_, order)| order.version != Version::default()) {
             self.merged.merge(prefix, order);
         }
-        self.owners = self.merged.iter().map(|(_, order)| order.peer).collect();
+        (self.owners, self.ownership) = Default::default();
     }
 
     pub(crate) fn id(&self) -> Option<RingId> {
@@ -134,11 +147,11 @@ impl RingState {
     }
 
     pub(crate) fn owners(&self) -> &BTreeSet<PeerId> {
-        &self.owners
+        self.owners.get_or_init(|| self.merged.iter().map(|(_, order)| order.peer).collect())
     }
 
     pub(crate) fn is_owner(&self, peer: PeerId) -> bool {
-        self.owners.contains(&peer)
+        self.owners().contains(&peer)
     }
 
     pub(crate) fn owned(&self) -> u64 {
@@ -166,7 +179,7 @@ impl RingState {
     }
 
     pub(crate) fn ownership(&self) -> Arc<Ownership> {
-        Arc::clone(self.cache.ownership.get_or_init(|| aggregate(&self.merged)))
+        Arc::clone(self.ownership.get_or_init(|| aggregate(&self.merged)))
     }
 
     pub(crate) fn other_ranges_ownership(&self) -> Arc<Ownership> {

@@ -104,6 +104,14 @@ impl RemoteEntries {
         changed
     }
 
+    /// One writer's valid entries of the current ring.
+    pub(crate) fn valid_entries(&self, writer: PeerId) -> impl Iterator<Item = (Ipv4Net, Order)> {
+        let entries = self.origins.get(&writer).into_iter().flat_map(|origin| &origin.entries);
+        let valid =
+            entries.filter(|(_, (part, verdict))| *verdict == Verdict::Valid && Some(part.ring) == self.current);
+        valid.map(|(prefix, (part, _))| (*prefix, order_of(part)))
+    }
+
     /// Merges peers' unpublished blocks into a separate map. They can vanish with those peers, so yielding to them
     /// could leave addresses without an owner.
     pub(crate) fn uncommitted<'a>(&self, unpublished: impl Iterator<Item = (PeerId, &'a (Ipv4Net, RingPart))>) -> Ring {
@@ -236,6 +244,12 @@ impl RemoteEntries {
         prefix == prefix.trunc() && self.range.contains(&prefix) && prefix.prefix_len() <= self.max_prefix_len
     }
 
+    /// Whether the donor publishes the same entry, so that its signature has been checked.
+    fn is_verified(&self, donor: PeerId, prefix: Ipv4Net, part: &RingPart) -> bool {
+        let entry = self.origins.get(&donor).and_then(|origin| origin.entries.get(&prefix));
+        part.owner != donor && entry.is_some_and(|(known, verdict)| known == part && *verdict == Verdict::Valid)
+    }
+
     fn validate(&self, writer: PeerId, prefix: Ipv4Net, part: &RingPart) -> Verdict {
         let in_bounds = part.version.counter.max(part.version.incarnation.0) <= MAX_VERSION && part.epoch <= MAX_EPOCH;
         let in_other_range =
@@ -250,7 +264,7 @@ impl RemoteEntries {
             None => Verdict::Forged,
             Some(gift) if part.owner != writer && gift.giver != writer => Verdict::Forged,
             Some(gift) => match self.keys.get(&gift.giver) {
-                Some(key) if is_signed(key, prefix, part, gift) => valid,
+                Some(key) if self.is_verified(gift.giver, prefix, part) || is_signed(key, prefix, part, gift) => valid,
                 Some(_) => Verdict::Forged,
                 // An owner's entry needs no signature, so it outlives the donor's membership.
                 None if part.owner == writer => valid,

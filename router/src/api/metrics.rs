@@ -9,12 +9,11 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use meshwork_api::model::{Path, Paths, Status};
-use meshwork_dns::MetricsSnapshot;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -22,7 +21,8 @@ use tokio::sync::watch;
 use super::dns_metrics;
 use super::slots::Slots;
 use crate::listener::{ListenerState, Pausable, closed};
-use crate::node::{NodeGone, NodeHandle};
+use crate::node::NodeHandle;
+use crate::observe::work::Work;
 
 /// Maximum concurrent connections: a few scrapers and probes, plus manual requests.
 const CONNECTIONS: usize = 64;
@@ -93,12 +93,12 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
 }
 
 async fn metrics(State(node): State<NodeHandle>) -> Response {
-    let gathered: Result<(Status, Paths, Option<MetricsSnapshot>), NodeGone> = node.metrics().await;
-    let Ok((status, paths, names)) = gathered else {
+    let Ok((status, paths, names, work)) = node.metrics().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     let mut text = String::new();
     let mut registry = registry(&status, &paths);
+    register_work(&mut registry, work);
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);
     }
@@ -163,6 +163,19 @@ fn registry(status: &Status, paths: &Paths) -> Registry {
     }
     registry.register("ipam_addresses", "IPv4 addresses of this node by state", addresses);
     registry
+}
+
+fn register_work(registry: &mut Registry, work: Work) {
+    for (name, help, count) in [
+        ("gossip_frames", "Gossip frames received", work.gossip_frames),
+        ("gossip_signature_checks", "Signatures checked on gossip updates and messages", work.signature_checks),
+        ("reconciliations", "Passes that updated the allocator or the datapath", work.reconciliations),
+        ("tunnel_peer_updates", "Tunnel peers added, changed or removed", work.peer_updates),
+    ] {
+        registry.register(name, help, ConstCounter::new(count));
+    }
+    let lag = ConstGauge::new(work.lag.as_secs_f64());
+    registry.register("event_loop_lag_seconds", "Smoothed lateness of timers, which rises under overload", lag);
 }
 
 fn gauge(count: u64) -> i64 {

@@ -14,12 +14,17 @@ use crate::membership::Mesh;
 /// Backoff when the allocator's queue is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Covers the exchanges of a block transfer.
+const EXPEDITE_PERIOD: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 pub(crate) struct AllocatorFeed {
     /// Caches of decoded entries. Only those of `changed` nodes are read again.
     members: BTreeMap<PeerId, Member>,
     seeds: BTreeMap<PeerId, SeedsRecord>,
     changed: BTreeSet<PeerId>,
+    expedited_until: Option<Instant>,
+    retry_at: Option<Instant>,
     // The remaining fields hold what the allocator has not received yet.
     members_pending: bool,
     rings: BTreeSet<PeerId>,
@@ -63,8 +68,16 @@ impl AllocatorFeed {
         from_peers || self.superseded || self.recovered.is_some()
     }
 
-    pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        self.is_pending().then_some(now + RETRY_INTERVAL)
+    /// Suspends batching briefly, because the allocator takes part in a transfer or a removal.
+    pub(crate) fn expedite(&mut self, now: Instant) {
+        self.expedited_until = Some(now + EXPEDITE_PERIOD);
+    }
+
+    /// When to flush, if ordinary changes may wait until `batched`.
+    pub(crate) fn deadline(&self, now: Instant, batched: Instant) -> Instant {
+        let is_urgent =
+            self.superseded || self.recovered.is_some() || self.expedited_until.is_some_and(|until| now < until);
+        self.retry_at.unwrap_or(if is_urgent { now } else { batched })
     }
 
     /// Sends members, then ring entries, then completed syncs: an entry is verified with its writer's key, and a sync
@@ -72,6 +85,7 @@ impl AllocatorFeed {
     /// and `recover` return false if the queue is full.
     pub(crate) fn flush(
         &mut self,
+        now: Instant,
         mesh: &Mesh,
         peer_at: impl Fn(&Target) -> Option<PeerId>,
         mut send: impl FnMut(Input) -> bool,
@@ -106,6 +120,7 @@ impl AllocatorFeed {
             let deed = gossip.former::<WitnessSets>().next().map(|((), record)| record).unwrap_or_default();
             recover(*incarnation, Input::Former { parts, pods, deed })
         });
+        self.retry_at = self.is_pending().then_some(now + RETRY_INTERVAL);
     }
 
     fn reload(&mut self, mesh: &Mesh, node: PeerId) {
@@ -148,12 +163,24 @@ mod tests {
                     sent.extend((attempts != full_at).then_some(input));
                     attempts != full_at
                 };
-                feed.flush(&net.mesh, |_| None, send, |_, _| true);
+                feed.flush(net.now, &net.mesh, |_| None, send, |_, _| true);
             }
             let members = sent.iter().position(|input| matches!(input, Input::Members(all) if all.contains_key(&peer)));
             let ring = sent.iter().position(|input| matches!(input, Input::RingEntries { .. }));
             assert!(members.unwrap() < ring.unwrap() && sent.iter().any(|input| matches!(input, Input::Outranked)));
             assert!(matches!(sent.last(), Some(Input::PeerSynced(_))) && !feed.is_pending());
         }
+    }
+
+    #[test]
+    fn transfers_and_rollbacks_skip_the_batch_and_a_full_queue_backs_off() {
+        let (Fixture { now, mesh, .. }, mut feed) = (Fixture::new(&[]), AllocatorFeed::default());
+        let (later, batched) = (now + EXPEDITE_PERIOD, now + 2 * EXPEDITE_PERIOD);
+        feed.expedite(now);
+        assert_eq!([now, later].map(|now| feed.deadline(now, batched)), [now, batched]);
+        feed.superseded();
+        assert_eq!(feed.deadline(later, batched), later);
+        feed.flush(later, &mesh, |_| None, |_| false, |_, _| false);
+        assert_eq!(feed.deadline(later, batched), later + RETRY_INTERVAL);
     }
 }

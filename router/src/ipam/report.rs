@@ -89,6 +89,9 @@ impl RingEvents {
 }
 
 fn record_transfers(mesh: &Mesh, old: &Ownership, new: &Ownership) {
+    if old.get(&mesh.me()) == new.get(&mesh.me()) {
+        return;
+    }
     for (from, blocks) in gained(mesh.me(), new, old) {
         let reason = match from {
             Some(from) => format!("transferred from {}", mesh.label(from)),

@@ -5,7 +5,7 @@ use std::time::Instant;
 use meshwork_api::event::EventKind;
 use meshwork_gossip::{Event, MemberState};
 use meshwork_identity::Secrets;
-use meshwork_ipam::{Effect, Input, MAX_MESSAGE};
+use meshwork_ipam::{Effect, Input, MAX_MESSAGE, Message};
 use meshwork_wire::cluster::{Affiliations, RevocationRecord, Revocations};
 use meshwork_wire::labels::{LabelRequests, PodLabels};
 use meshwork_wire::record::{
@@ -49,8 +49,14 @@ impl Node {
             }
             Event::Message { from, .. } if self.mesh.trust().refuses(from) => {}
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
-                // If the queue is full, the sender retries.
-                Ok(message) => drop(self.io.allocator.input(Input::Message { from, message })),
+                Ok(message) => {
+                    if matches!(message, Message::Denied { .. } | Message::Gift { .. }) {
+                        self.block_requests.answered();
+                    }
+                    self.allocator_feed.expedite(now);
+                    // If the queue is full, the sender retries.
+                    self.io.allocator.input(Input::Message { from, message });
+                }
                 Err(error) => tracing::warn!(peer = self.mesh.label(from), %error, "ignored an invalid IPAM message"),
             },
             Event::Message { from, topic: IDENTITY_TOPIC, payload } => {
@@ -100,6 +106,7 @@ impl Node {
             FreeSpace::ID | WitnessSets::ID | Seeds::ID => self.allocator_feed.member_changed(origin),
             Removals::ID => {
                 self.mesh.removals_changed(origin);
+                self.allocator_feed.expedite(now);
                 self.allocator_feed.member_changed(origin);
             }
             Pods::ID => {
@@ -120,6 +127,8 @@ impl Node {
 
     /// A peer was admitted, refused or revoked.
     fn admission_changed(&mut self, now: Instant, peer: PeerId) {
+        // A refused peer loses its routes without waiting for a batch.
+        self.dirty.overlay |= self.mesh.trust().excludes(peer);
         self.allocator_feed.ring_changed(peer);
         self.presence_changed(now, peer);
     }
@@ -218,6 +227,11 @@ impl Node {
     }
 
     fn apply_effect(&mut self, now: Instant, effect: Effect) {
+        if matches!(effect, Effect::Send { message: Message::Ask(_), .. })
+            && !self.block_requests.admit(now, self.mesh.gossip().backoff())
+        {
+            return;
+        }
         match self.publisher.apply(now, self.mesh.gossip_mut(), effect) {
             // Gossip reports only the changes of other nodes.
             Some(publisher::Output::RemovalsChanged) => self.store_changed(now, Removals::ID, self.mesh.me()),
@@ -246,9 +260,9 @@ impl Node {
             tokio::spawn(lease_own_address(self.io.allocator.clone()));
         }
         let (own_changed, owners) = (self.own.update(&self.mesh, &view), self.owners.update(&view));
-        if own_changed || !owners.is_empty() {
-            (self.dirty.record, self.dirty.paths) = (true, true);
-        }
+        self.dirty.record |= own_changed;
+        self.dirty.paths |= own_changed || !owners.is_empty();
+        self.dirty.overlay |= owners.contains(&self.mesh.me());
         for node in owners {
             self.notify_policy(node);
             self.registry.node_changed(now, node);
@@ -272,6 +286,9 @@ impl Node {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
+        if let Some(late) = self.mesh.gossip().poll_timeout().and_then(|due| now.checked_duration_since(due)) {
+            self.mesh.gossip_mut().record_lag(late);
+        }
         self.peering.poll_activity(now, self.mesh.gossip_mut());
         self.mesh.gossip_mut().handle_timeout(now);
 

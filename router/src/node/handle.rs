@@ -30,6 +30,7 @@ use crate::datapath::kernel::driver::KernelError;
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
+use crate::observe::work::Work;
 
 /// Enough for a burst of CNI calls and scrapes.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -107,8 +108,8 @@ impl NodeHandle {
     requests! { node;
         fn status() -> model::Status = node.status();
         fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
-        fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>) =
-            (node.status(), node.paths(), node.names_counted());
+        fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>, Work) =
+            (node.status(), node.paths(), node.names_counted(), node.work());
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();

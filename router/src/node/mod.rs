@@ -5,12 +5,15 @@
 //! threads:
 //!
 //! - this file: construction, the loop, and the order in which changes take effect ([`Node::settle`])
+//! - [`batching`]: how long changes are collected in a large mesh
 //! - [`dispatch`]: which components each event concerns
 //! - [`requests`]: what the API and background tasks can ask, through a [`NodeHandle`]
 
+mod batching;
 mod dispatch;
 mod handle;
 mod parts;
+mod request_limiter;
 mod requests;
 
 use std::collections::BTreeMap;
@@ -28,8 +31,10 @@ use meshwork_wire::record::{Encryption, PeerRecord, Ranges};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
+use self::batching::Batch;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
 pub use self::parts::{Ended, FatalError, Parts};
+use self::request_limiter::RequestLimiter;
 pub use crate::compat::node::*;
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::{HostReader, Reading};
@@ -61,6 +66,7 @@ use crate::observe::health::Health;
 use crate::observe::leases::{LeaseEvents, MAX_POD_CHANGES};
 pub use crate::observe::log::EventClock;
 use crate::observe::log::EventLog;
+use crate::observe::work::Work;
 use crate::paths::endpoints::Endpoints;
 use crate::paths::monitor::PathMonitor;
 use crate::paths::probe_socket::{Frame, MAX_QUEUED_FRAMES, ProbeSocket};
@@ -92,6 +98,9 @@ pub struct Node {
     dirty: Dirty,
     /// Limits the CPU share of [`Self::reconcile`].
     throttle: Throttle,
+    allocator_batch: Batch,
+    datapath_batch: Batch,
+    work: Work,
 
     mesh: Mesh,
     peering: Peering,
@@ -99,6 +108,7 @@ pub struct Node {
 
     allocator_feed: AllocatorFeed,
     publisher: Publisher,
+    block_requests: RequestLimiter,
     owners: Owners,
     own: OwnAddress,
     quarantine: Quarantine,
@@ -263,10 +273,14 @@ impl Node {
             },
             dirty: Dirty { record: true, paths: true, overlay: true, address_events: true },
             throttle: Throttle::new(now),
+            allocator_batch: Batch::default(),
+            datapath_batch: Batch::default(),
+            work: Work::default(),
             peering: Peering::new(now, &mesh, parts.control, identity, run),
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
             publisher: Publisher::default(),
+            block_requests: RequestLimiter::default(),
             owners: Owners::default(),
             own: OwnAddress::new(&view),
             quarantine: Quarantine::default(),
@@ -313,13 +327,14 @@ impl Node {
     }
 
     fn poll_timeout(&self, now: Instant) -> Instant {
+        let throttled = |batch: &Batch| batch.poll_timeout().map(|at| at.max(self.throttle.ready_at()));
         let timers = [
             self.mesh.gossip().poll_timeout(),
             Some(self.peering.poll_timeout(now)),
             self.rollback.poll_timeout(),
             self.vxlan.poll_timeout(now),
-            self.allocator_feed.poll_timeout(now),
-            Some(self.throttle.ready_at()).filter(|until| self.needs_reconcile() && *until > now),
+            throttled(&self.allocator_batch),
+            throttled(&self.datapath_batch),
             self.io.host_reader.timeout(),
             self.subscriptions.poll_timeout(),
             self.labels.poll_timeout(now),
@@ -340,41 +355,76 @@ impl Node {
         }
         self.peering.review(now, &mut self.mesh.writer());
         self.apply_peering_outputs();
-        if now >= self.throttle.ready_at() && self.needs_reconcile() {
-            let start = Instant::now();
-            self.reconcile(now);
-            self.throttle.charge(start, Instant::now());
-        }
+        self.reconcile(now);
         self.update_dns(now);
         self.update_labels(now);
         self.update_services(now);
         self.update_multicast(now);
         self.peering.transmit(now, &mut self.mesh.writer());
         self.record_events(now);
+        self.schedule_batches(now);
     }
 
-    fn needs_reconcile(&self) -> bool {
-        self.dirty.record || self.dirty.paths || self.dirty.overlay || self.allocator_feed.is_pending()
+    /// Sets the deadlines of outdated outputs. Only other nodes' changes wait for a batch.
+    fn schedule_batches(&mut self, now: Instant) {
+        let batched = now + batching::window(self.mesh.records().len(), self.mesh.gossip().backoff());
+        if self.allocator_feed.is_pending() {
+            let needs_address = self.own.addresses().is_empty();
+            self.allocator_batch.schedule(self.allocator_feed.deadline(now, if needs_address { now } else { batched }));
+        }
+        if self.dirty.record || self.dirty.overlay {
+            self.datapath_batch.schedule(now);
+        } else if self.dirty.paths {
+            self.datapath_batch.schedule(batched);
+        }
     }
 
-    /// Updates this node's record, the allocator, the tunnel and the kernel, in that order.
+    /// Updates this node's record, the allocator, the tunnel and the kernel, in that order, as far as they are due.
     fn reconcile(&mut self, now: Instant) {
+        if now < self.throttle.ready_at() {
+            return;
+        }
+        let (start, passes) = (Instant::now(), self.work.reconciliations);
+        self.schedule_batches(now);
         if std::mem::take(&mut self.dirty.record) {
             self.mesh.publish_record(now, &self.own_record());
         }
+        if self.allocator_batch.take_due(now) {
+            self.update_allocator(now);
+        }
+        if self.datapath_batch.take_due(now) {
+            self.update_datapath(now);
+        }
+        if self.work.reconciliations > passes {
+            self.throttle.charge(start, Instant::now());
+        }
+    }
+
+    fn update_allocator(&mut self, now: Instant) {
+        self.work.reconciliations += 1;
         if self.allocator_feed.has_member_changes() {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);
         }
         self.allocator_feed.flush(
+            now,
             &self.mesh,
             |target| self.peering.peer_at(target),
             |input| self.io.allocator.input(input),
             |incarnation, state| self.io.allocator.catch_up(incarnation, state),
         );
+    }
+
+    fn update_datapath(&mut self, now: Instant) {
+        self.work.reconciliations += 1;
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
-            self.io.tunnel.configure(self.tunnel_peers.desired(&self.mesh, &view, links));
+            self.io.tunnel.set_local(Vec::from_iter(prefixes_of(self.mesh.config(), &view, self.mesh.me())));
+            let (changed, removed) = self.tunnel_peers.take_changes(&self.mesh, &view, links);
+            if !changed.is_empty() || !removed.is_empty() {
+                self.work.peer_updates += (changed.len() + removed.len()) as u64;
+                self.io.tunnel.update_peers(changed, &removed);
+            }
             self.vxlan.configure(now, &self.mesh, &view, links, self.host.addresses(), self.host.mtu());
             self.apply_vxlan_outputs();
             self.dirty.overlay = true;
@@ -398,7 +448,7 @@ impl Node {
             server.book().change(|zones| updates.into_iter().for_each(|(node, records)| zones.mesh.put(node, records)));
         }
         if (self.zone.poll_reach(now) || is_due)
-            && let Some(reach) = self.zone.update_reach(&self.mesh, &self.io.tunnel.paths())
+            && let Some(reach) = self.zone.update_reach(&self.mesh, &self.io.tunnel.active_paths())
         {
             server.book().change(|zones| zones.mesh.set_reach(reach));
         }

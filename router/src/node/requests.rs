@@ -33,6 +33,7 @@ use crate::datapath::{self, ProbeTargets};
 use crate::handover::{HandoverChannel, HandoverError, HandoverState};
 use crate::membership::{self, clusters, names};
 use crate::observe::events::Watcher;
+use crate::observe::work::Work;
 use crate::peering::control::QueueSink;
 use crate::policy::{labels, mesh_pods};
 use crate::services::addresses::{RANGE4, RANGE6};
@@ -114,7 +115,7 @@ impl Node {
         reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));
         reasons.extend(self.host.faults().chain(self.rollback.fault()));
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
-        reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.paths()));
+        reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
         reasons
     }
 
@@ -126,6 +127,16 @@ impl Node {
             addresses: ProbeAddresses::of(config.range4, config.range6).into_iter().filter(in_use).collect(),
             dns: self.io.dns.iter().flat_map(|dns| dns.listening()).collect(),
             isolated_port: isolation.map(|_| self.host.listen().port()),
+        }
+    }
+
+    pub(super) fn work(&self) -> Work {
+        let gossip = self.mesh.gossip();
+        Work {
+            gossip_frames: gossip.counters().frames_received,
+            signature_checks: gossip.signature_checks(),
+            lag: gossip.lag(),
+            ..self.work
         }
     }
 

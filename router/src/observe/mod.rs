@@ -7,6 +7,7 @@ pub mod events;
 pub(crate) mod health;
 pub(crate) mod leases;
 pub(crate) mod log;
+pub(crate) mod work;
 
 use std::time::{Duration, Instant};
 

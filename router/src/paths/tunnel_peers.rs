@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meshwork_gossip::MemberState;
-use meshwork_tunnel::{Desired, TunnelPeer};
+use meshwork_tunnel::TunnelPeer;
 use meshwork_wire::PeerId;
 
 use crate::ipam::allocator::View;
@@ -19,6 +19,7 @@ pub(crate) struct TunnelPeers {
     peers: BTreeMap<PeerId, TunnelPeer>,
     changed: BTreeSet<PeerId>,
     owners: Owners,
+    is_small: bool,
 }
 
 impl TunnelPeers {
@@ -27,17 +28,26 @@ impl TunnelPeers {
         self.changed.insert(peer);
     }
 
-    pub(crate) fn desired(&mut self, mesh: &Mesh, view: &View, links: &Links) -> Desired {
+    /// The peers to add or update, and those to remove.
+    pub(crate) fn take_changes(&mut self, mesh: &Mesh, view: &View, links: &Links) -> (Vec<TunnelPeer>, Vec<PeerId>) {
         self.changed.extend(self.owners.update(view));
-        for id in std::mem::take(&mut self.changed) {
-            match tunnel_peer(mesh, view, links, id) {
-                Some(peer) => self.peers.insert(id, peer),
-                None => self.peers.remove(&id),
-            };
-        }
         let is_small = mesh.records().len() <= MAX_EAGER_NODES;
-        let peers = self.peers.values().map(|peer| TunnelPeer { eager: peer.eager && is_small, ..peer.clone() });
-        Desired { local: Vec::from_iter(prefixes_of(mesh.config(), view, mesh.me())), peers: peers.collect() }
+        if std::mem::replace(&mut self.is_small, is_small) != is_small {
+            self.changed.extend(self.peers.keys());
+        }
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        for id in std::mem::take(&mut self.changed) {
+            match tunnel_peer(mesh, view, links, id).map(|peer| TunnelPeer { eager: peer.eager && is_small, ..peer }) {
+                Some(peer) if self.peers.get(&id) == Some(&peer) => {}
+                Some(peer) => {
+                    self.peers.insert(id, peer.clone());
+                    changed.push(peer);
+                }
+                // A peer that the tunnel inherited in a takeover is not in this table, and so is kept.
+                None => removed.extend(self.peers.remove(&id).map(|_| id)),
+            }
+        }
+        (changed, removed)
     }
 }
 
@@ -68,11 +78,25 @@ mod tests {
         let (mut net, mut table, links) = (Fixture::new(&[]), TunnelPeers::default(), Links::default());
         let peer = net.join(2, &[]);
         table.peer_changed(peer);
-        assert!(table.desired(&net.mesh, &ring(&[]), &links).peers[0].eager);
+        assert!(table.take_changes(&net.mesh, &ring(&[]), &links).0[0].eager);
         let view = ring(&[(peer, "10.32.2.0/24")]);
-        assert_eq!(table.desired(&net.mesh, &view, &links).peers[0].prefixes.len(), 1);
+        assert_eq!(table.take_changes(&net.mesh, &view, &links).0[0].prefixes.len(), 1);
         net.unlink(peer);
         table.peer_changed(peer);
-        assert!(!table.desired(&net.mesh, &view, &links).peers[0].eager);
+        assert!(!table.take_changes(&net.mesh, &view, &links).0[0].eager);
+    }
+
+    #[test]
+    fn a_join_updates_one_peer_except_when_it_ends_eager_sessions() {
+        let (mut net, mut table, links) = (Fixture::new(&[]), TunnelPeers::default(), Links::default());
+        for nodes in 2..=MAX_EAGER_NODES + 2 {
+            let peer = net.join(u8::try_from(nodes).unwrap(), &[]);
+            table.peer_changed(peer);
+            let (changed, _) = table.take_changes(&net.mesh, &ring(&[]), &links);
+            assert_eq!(changed.len(), if nodes == MAX_EAGER_NODES + 1 { MAX_EAGER_NODES } else { 1 });
+            assert!(changed.iter().all(|peer| peer.eager == (nodes <= MAX_EAGER_NODES)));
+            table.peer_changed(peer);
+            assert_eq!(table.take_changes(&net.mesh, &ring(&[]), &links), (Vec::new(), Vec::new()));
+        }
     }
 }

@@ -351,7 +351,7 @@ impl Peering {
         self.close(now, mesh, peer, &error.to_string(), how);
         match self.pending.take(peer) {
             Some(link) => self.establish(now, mesh, link),
-            None => self.neighbours.dialer.unlinked(now, peer, &error.to_string(), jitter()),
+            None => self.neighbours.dialer.unlinked(now + mesh.gossip().backoff(), peer, &error.to_string(), jitter()),
         }
     }
 

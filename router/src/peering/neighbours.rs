@@ -1,10 +1,12 @@
 //! Decides which peers to dial and which connection requests to accept, with gossip's neighbour selection and dialer.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Event;
+use meshwork_gossip::limits::{EAGER_MESH_SIZE, MIN_LINKS};
 use meshwork_gossip::neighbours::{Caller, Choice, Held, Own, OwnLink};
 use meshwork_wire::PeerId;
 
@@ -16,21 +18,37 @@ use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
 use crate::random::{self, jitter};
 
+/// The pause between reviews under overload, as a multiple of gossip's backoff.
+const REVIEW_BACKOFF_FACTOR: u32 = 10;
+
 pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
     choice: Choice,
     /// Never dialled, even if a peer advertises the same address.
     own_endpoints: Vec<SocketAddr>,
     redirects: u64,
+    /// Configured targets that redirected this node while it was partitioned from them, with the reason.
+    early_retries: BTreeMap<TargetKey, String>,
+    reviewed_at: Instant,
+    /// Postpones reviews under overload.
+    review_after: Instant,
 }
 
 impl Neighbours {
     pub(super) fn new(now: Instant, me: PeerId) -> Self {
-        Self { dialer: Dialer::default(), choice: Choice::new(me, now), own_endpoints: Vec::new(), redirects: 0 }
+        Self {
+            dialer: Dialer::default(),
+            choice: Choice::new(me, now),
+            own_endpoints: Vec::new(),
+            redirects: 0,
+            early_retries: BTreeMap::new(),
+            reviewed_at: now,
+            review_after: now,
+        }
     }
 
     pub(super) fn poll_timeout(&self) -> Instant {
-        let review = self.choice.poll_timeout();
+        let review = self.choice.poll_timeout().max(self.review_after);
         self.dialer.poll_timeout().map_or(review, |dial| dial.min(review))
     }
 
@@ -61,9 +79,13 @@ impl Neighbours {
 
     /// Reviews the selection if that is due. Returns a peer whose link neither end needs.
     pub(super) fn review(&mut self, now: Instant, mesh: &Mesh, links: &Links) -> Option<PeerId> {
-        if now < self.choice.poll_timeout() {
+        // An overloaded node that is connected keeps its links, since each new one costs a handshake and a sync.
+        let factor = if links.len() >= MIN_LINKS { REVIEW_BACKOFF_FACTOR } else { 0 };
+        self.review_after = self.reviewed_at + mesh.gossip().backoff() * factor;
+        if now < self.choice.poll_timeout().max(self.review_after) {
             return None;
         }
+        self.reviewed_at = now;
         let gossip = mesh.gossip();
         let (view, live) = (gossip.view().without(|peer| !mesh.is_active(peer)), gossip.live_links());
         let links = links.iter().filter(|(peer, _)| live.contains(peer)).map(|(peer, link)| {
@@ -99,7 +121,8 @@ impl Neighbours {
 
     /// The targets to dial now, each with the priority that this node requests.
     pub(super) fn poll_dials(&mut self, now: Instant, mesh: &Mesh, links: &Links) -> Vec<(TargetKey, Caller)> {
-        let due = self.dialer.due(now, |peer| links.contains(peer));
+        let mut due = self.dialer.due(now, |peer| links.contains(peer));
+        due.retain(|due| !self.postpone_retry(now, mesh, links, &due.key));
         let with_priority = |Due { key, insists }| {
             // A peer that is reachable anyway need not exceed its connection limit for this node.
             let is_reachable = self.dialer.leads_to(&key).is_some_and(|peer| mesh.gossip().reaches(peer));
@@ -109,6 +132,23 @@ impl Neighbours {
         due.into_iter().map(with_priority).collect()
     }
 
+    /// Postpones the early retry of a full target if its redirect has led into the mesh. In a mass start, the handshakes
+    /// of these retries would starve the bootstrap node.
+    fn postpone_retry(&mut self, now: Instant, mesh: &Mesh, links: &Links, key: &TargetKey) -> bool {
+        let Some((reason, peer)) = self.early_retries.remove(key).zip(self.dialer.leads_to(key)) else { return false };
+        let is_reached = mesh.gossip().reaches(peer);
+        // A small mesh has too few retries to matter.
+        if self.choice.is_apart(links.len(), is_reached) || is_reached && mesh.records().len() <= EAGER_MESH_SIZE {
+            return false;
+        }
+        self.dialer.elsewhere(now, key, peer, &reason, !is_reached, jitter());
+        if !is_reached {
+            // The first sync is still running.
+            self.early_retries.insert(key.clone(), reason);
+        }
+        true
+    }
+
     /// Backs off from a target, or follows its redirect.
     pub(super) fn dial_failed(&mut self, now: Instant, mesh: &Mesh, links: &Links, key: &TargetKey, error: &LinkError) {
         let (target, reason) = (truncated(&key.to_string()), with_nicknames(mesh, &error.to_string()));
@@ -116,6 +156,9 @@ impl Neighbours {
             let is_partitioned = self.choice.is_apart(links.len(), mesh.gossip().reaches(*by));
             tracing::info!(%target, reason, "redirected to other peers");
             self.dialer.elsewhere(now, key, *by, &reason, is_partitioned, jitter());
+            if is_partitioned && key.member().is_none() {
+                self.early_retries.insert(key.clone(), reason.clone());
+            }
             self.choice.refused(now, &mut random::number, *by, links.len());
             // A node in the target's partition already knows the other peers.
             if is_partitioned && mesh.config().discovery {
@@ -124,7 +167,7 @@ impl Neighbours {
                 self.dialer.refer(now, others);
             }
             mesh.events().record(EventKind::SentElsewhere { target: target.clone(), by: *by }, &target, &reason);
-        } else if self.dialer.failed(now, key, &reason, links.is_empty(), jitter()) {
+        } else if self.dialer.failed(now + mesh.gossip().backoff(), key, &reason, links.is_empty(), jitter()) {
             tracing::warn!(%target, reason, "failed to connect; retrying");
             mesh.events().record(EventKind::DialFailed { target: target.clone() }, &target, &reason);
         } else {

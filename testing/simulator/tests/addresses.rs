@@ -82,3 +82,35 @@ fn the_model_detects_duplicates_after_a_donor_rollback() {
     mesh.run(10 * SECOND);
     assert!(mesh.shares_soundly().is_err());
 }
+
+/// Frames and signature checks per existing node that one join adds to an idle mesh.
+fn work_per_join(members: usize) -> [u64; 2] {
+    let mut mesh = World::asleep(1, Wiring::from_first(members + 1), members + 1);
+    mesh.remembers = false;
+    mesh.share_addresses(16);
+    (0..members).for_each(|node| mesh.restart(node));
+    mesh.run(150 * SECOND);
+    let totals = |mesh: &World| {
+        (0..members).map(|node| mesh.gossip(node)).fold([0, 0], |[frames, checks], gossip| {
+            [frames + gossip.counters().frames_received, checks + gossip.signature_checks()]
+        })
+    };
+    let start = totals(&mesh);
+    mesh.run(10 * SECOND);
+    let idle = totals(&mesh);
+    mesh.restart(members);
+    mesh.lease(members, 0, 10 * SECOND);
+    mesh.run(10 * SECOND);
+    assert_eq!(mesh.granted(), 1);
+    let joined = totals(&mesh);
+    [0, 1].map(|kind| (joined[kind] - idle[kind] - (idle[kind] - start[kind])) / members as u64)
+}
+
+#[test]
+fn a_nodes_work_per_join_does_not_grow_with_the_mesh() {
+    for members in [30, 90] {
+        let [frames, checks] = work_per_join(members);
+        println!("{members} nodes: {frames} frames, {checks} signature checks");
+        assert!((1..=200).contains(&frames) && (1..=40).contains(&checks));
+    }
+}

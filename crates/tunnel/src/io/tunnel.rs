@@ -217,6 +217,12 @@ impl Tunnel {
         self.shared.driver.with_machine(|machine, now| machine.paths(now))
     }
 
+    /// Like [`Self::paths`], without visiting the peers that have neither a session nor a handshake.
+    #[must_use]
+    pub fn active_paths(&self) -> Vec<PathStatus> {
+        self.shared.driver.with_machine(|machine, now| machine.active_paths(now))
+    }
+
     /// The encrypted path to one peer.
     #[must_use]
     pub fn path(&self, peer: PeerId) -> Option<PathStatus> {

@@ -187,6 +187,17 @@ impl Machine {
         self.peers.values().map(|state| state.status(self.epoch, now)).collect()
     }
 
+    /// The paths that have a session or a handshake.
+    pub(crate) fn active_paths(&self, now: Instant) -> Vec<PathStatus> {
+        self.active_peers().map(|state| state.status(self.epoch, now)).collect()
+    }
+
+    /// The peers with a session or a handshake, in ID order. In a large mesh most have neither.
+    fn active_peers(&self) -> impl Iterator<Item = &PeerState> {
+        let ids = self.sessions.values().map(|session| session.peer.id).chain(self.attempts.values().copied());
+        ids.collect::<BTreeSet<_>>().into_iter().filter_map(|id| self.peers.get(&id))
+    }
+
     /// Replaces the multicast table.
     pub(crate) fn set_groups(&mut self, groups: MulticastTable) {
         self.changed |= *self.groups != groups;

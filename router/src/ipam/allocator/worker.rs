@@ -20,6 +20,9 @@ use super::liveness::{LivenessMarker, RENEW_INTERVAL};
 use super::{AddressEvent, StoreError, View};
 use crate::store::{Update, WriteReply};
 
+/// Building a view visits the whole ring, so up to this many queued inputs without a local effect share one.
+const MAX_INPUTS_PER_VIEW: usize = 256;
+
 pub(super) enum Request {
     Input(Input),
     Lease { request: LeaseRequest, deadline: Instant, reply: oneshot::Sender<Result<Lease, LeaseError>> },
@@ -51,6 +54,8 @@ pub(super) struct Worker {
     next_token: u64,
     /// Why the latest write failed, if it did.
     write_error: Option<String>,
+    /// Inputs since the view was last built.
+    inputs_since_view: usize,
 }
 
 /// Takes a snapshot.
@@ -73,18 +78,34 @@ impl Worker {
         events: mpsc::UnboundedSender<AddressEvent>,
         view: Arc<ArcSwap<View>>,
     ) -> Self {
-        Self { ipam, state, liveness, events, view, replies: BTreeMap::new(), next_token: 0, write_error: None }
+        Self {
+            ipam,
+            state,
+            liveness,
+            events,
+            view,
+            replies: BTreeMap::new(),
+            next_token: 0,
+            write_error: None,
+            inputs_since_view: 0,
+        }
     }
 
     /// Runs until every handle is gone.
     pub(super) fn run(mut self, requests: &Receiver<Request>) {
         self.decide(Input::Started);
+        self.publish_view(Vec::new());
         self.send_event(AddressEvent::Begun);
         loop {
             self.update_marker();
+            let queued = requests.try_recv();
+            if self.inputs_since_view > 0 && !matches!(queued, Ok(Request::Input(_))) {
+                self.publish_view(Vec::new());
+            }
             let now = Instant::now();
             let wake = self.ipam.poll_timeout().unwrap_or(now + RENEW_INTERVAL);
-            let received = requests.recv_timeout(wake.saturating_duration_since(now).min(RENEW_INTERVAL));
+            let received =
+                queued.or_else(|_| requests.recv_timeout(wake.saturating_duration_since(now).min(RENEW_INTERVAL)));
             if self.liveness.was_suspended() {
                 tracing::warn!("this process was suspended; confirming its address blocks with peers");
                 self.decide(Input::StoodStill);
@@ -233,14 +254,19 @@ impl Worker {
                 effects
             }
         };
-        self.publish_view(leases);
+        self.inputs_since_view += 1;
+        let has_effect = effects.iter().any(|effect| !matches!(effect, Effect::OwnershipChanged));
+        if has_effect || !decision.changes.is_empty() || self.inputs_since_view >= MAX_INPUTS_PER_VIEW {
+            self.publish_view(leases);
+        }
         for effect in effects {
             self.emit(effect);
         }
     }
 
     /// Stores the new view before announcing it.
-    fn publish_view(&self, leases: Vec<PodKey>) {
+    fn publish_view(&mut self, leases: Vec<PodKey>) {
+        self.inputs_since_view = 0;
         let (new, old) = (view(&self.ipam), self.view.load());
         let same = new.status == old.status
             && (&new.ownership, &new.prefixes6, &new.quarantined) == (&old.ownership, &old.prefixes6, &old.quarantined)

@@ -186,7 +186,7 @@ enum Command {
         #[arg(long, value_name = "LAB", default_value = "kills")]
         name: String,
     },
-    /// Benchmark convergence, idle cost and mass restart with many daemons.
+    /// Benchmark convergence, idle cost, joins and mass restart with many daemons.
     ///
     /// Set KEEP=1 to leave the lab running if the mesh does not converge.
     Scale {
@@ -196,6 +196,8 @@ enum Command {
         /// Name of the lab.
         #[arg(long, value_name = "LAB", default_value = "scale")]
         name: String,
+        #[command(flatten)]
+        options: scale::Options,
     },
     /// Benchmark a new node's first lease in a large mesh with few spare addresses.
     Join {
@@ -334,7 +336,9 @@ fn run(subcommand: Command) -> Result<ExitCode> {
             let seed = seed.map_or_else(faults::seed, Ok)?;
             done(kills::run(&name, times, seed, keep_requested()))
         }
-        Command::Scale { hosts, name } => Ok(exit_code(scale::run(&name, hosts, keep_requested())?)),
+        Command::Scale { hosts, name, options } => {
+            Ok(exit_code(scale::run_with(&name, hosts, keep_requested(), &options)?))
+        }
         Command::Join { hosts, joining } => Ok(exit_code(scale::join::run(hosts, joining)?)),
         Command::Bench { results, cache, only, rounds, name } => {
             let all = bench::Workload::value_variants().iter();

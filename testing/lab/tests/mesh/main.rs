@@ -13,6 +13,7 @@ mod control_api;
 mod events;
 mod fabric;
 mod faults;
+mod join_work;
 mod links;
 mod nat;
 mod partition;

@@ -390,7 +390,7 @@ impl Machine {
     /// Our reflexive addresses, most reported first. One that a single peer reports is only useful for hole punching.
     pub(crate) fn seen_at(&self, now: Instant) -> Vec<(SocketAddr, usize)> {
         let mut seen: BTreeMap<SocketAddr, usize> = BTreeMap::new();
-        let connected = self.peers.values().filter(|state| state.current.is_some());
+        let connected = self.active_peers().filter(|state| state.current.is_some());
         let lately = |(_, at): &(SocketAddr, Instant)| now.saturating_duration_since(*at) < REFLEXIVE_LIFETIME;
         for (address, _) in connected.filter_map(|state| state.reflexive_address.filter(lately)) {
             *seen.entry(address).or_default() += 1;

@@ -52,3 +52,16 @@ fn key_passes_to_the_next_claimant_when_its_holder_is_removed() {
     pair.run_ms(1000);
     assert_eq!([pair.state(0), pair.state(1)], [PathState::Established; 2]);
 }
+
+#[test]
+fn active_paths_omit_exactly_the_idle_peers() {
+    let mut pair = Pair::new(1, Faults::default());
+    pair.introduce(0, true);
+    pair.nodes[0].machine.update_peers((10..20).map(peer).collect(), &[], pair.now);
+    for state in [PathState::Handshaking, PathState::Established] {
+        let active = pair.nodes[0].machine.active_paths(pair.now);
+        assert_eq!(active.iter().map(|path| path.state).collect::<Vec<_>>(), [state]);
+        pair.introduce(1, false);
+        pair.run_ms(1000);
+    }
+}

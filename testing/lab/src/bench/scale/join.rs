@@ -26,9 +26,9 @@ const RANGE: &str = "10.32.0.0/21";
 /// Pods per existing node. With the node addresses, they use a quarter of the range.
 const PODS: u32 = 4;
 
-/// The mesh is idle when all daemons together use less than this share of a core over this period.
-const IDLE_SHARE: f64 = 0.5;
-const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// The mesh is idle when the average daemon uses less than this share of a core over this period.
+const IDLE_SHARE: f64 = 0.01;
+const IDLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Timeout for the mesh to become idle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -58,11 +58,18 @@ pub fn run(hosts: u16, joining: u16) -> Result<bool> {
     let status: Status = members[0].get("/v1/status")?;
     say!("{hosts} nodes with {PODS} pods each in {RANGE}; IPAM status of h1: {}", status.ipam.reason);
     say!("load average: {}", measure::load()?);
+    let met = time_joins(newcomers, members)?;
+    lab.down()?;
+    Ok(met)
+}
+
+/// Starts the newcomers in turn and returns whether their first leases met the target.
+pub(super) fn time_joins(newcomers: &[Host], members: &[Host]) -> Result<bool> {
     let waited = newcomers.iter().map(|newcomer| join(newcomer, members)).collect::<Result<Vec<Duration>>>()?;
     let [median, .., longest] = summary(waited).map(|time| time.as_secs_f64());
     let met = verdict("median time to a new node's first lease", median, "s", TARGET_S);
-    say!("  longest of {joining}: {longest:.2} s");
-    lab.down()?;
+    say!("  longest of {}: {longest:.2} s", newcomers.len());
+
     Ok(met)
 }
 
@@ -79,7 +86,7 @@ fn wait_until_idle(members: &[Host]) -> Result<()> {
         thread::sleep(IDLE_PERIOD);
         let now = spent()?;
         let share = (now - std::mem::replace(&mut before, now)) / IDLE_PERIOD.as_secs_f64();
-        Ok(if share < IDLE_SHARE {
+        Ok(if share < IDLE_SHARE * members.len() as f64 {
             Progress::Done(())
         } else {
             Progress::Missing(format!("they use {share:.1} cores"))

@@ -1,4 +1,4 @@
-//! `meshlab scale`: convergence time, idle cost and mass restart cost of many daemons on one machine.
+//! `meshlab scale`: convergence time, idle cost, join time and mass restart cost of many daemons on one machine.
 //!
 //! Use release builds. Measurements come from `/proc` and the logs. The API is used only for readiness, membership and
 //! link counts.
@@ -7,6 +7,7 @@ pub mod join;
 pub(crate) mod measure;
 
 use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -32,7 +33,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 const CONCURRENT_POLLS: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Duration of the idle measurement.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_secs(30);
 
 /// Targets.
 const FORMED_S: f64 = 30.0;
@@ -42,42 +43,129 @@ const RECONVERGED_S: f64 = 30.0;
 /// Target for new links per restarted node, including inbound ones: twice the target degree.
 const LINKS_PER_RESTART: f64 = 16.0;
 
+/// Target for the ratio of the convergence time to the baseline's.
+const SHARE_OF_BASELINE: f64 = 0.2;
+
+/// Nodes that join the converged mesh.
+const NEWCOMERS: u16 = 5;
+
+/// A measurement of the benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum Part {
+    /// Time until all daemons are ready and see each other. Always measured.
+    Convergence,
+    /// CPU, memory and traffic of idle daemons.
+    Idle,
+    /// Time to a new node's first lease.
+    Join,
+    /// Recovery after half of the daemons restart.
+    Restart,
+}
+
+/// What to measure.
+#[derive(Debug, Default, clap::Args)]
+pub struct Options {
+    /// Also measure this meshd binary, and compare the convergence times.
+    #[arg(long, value_name = "MESHD")]
+    baseline: Option<PathBuf>,
+    /// Run only these parts.
+    #[arg(long, value_name = "PARTS", value_delimiter = ',')]
+    only: Vec<Part>,
+    /// Wait this long after convergence, instead of until the links are stable.
+    #[arg(long, value_name = "SECONDS")]
+    settle: Option<u16>,
+}
+
+impl Options {
+    fn includes(&self, part: Part) -> bool {
+        self.only.is_empty() || self.only.contains(&part)
+    }
+}
+
 /// Runs the benchmark in a new lab and returns whether all targets were met.
 ///
 /// # Errors
 /// If the lab cannot be created, a daemon exits unexpectedly or the mesh does not converge.
 pub fn run(name: &str, hosts: u16, keep: bool) -> Result<bool> {
+    run_with(name, hosts, keep, &Options::default())
+}
+
+/// Like [`run`], with selected parts or a baseline. The baseline need not meet the targets.
+///
+/// # Errors
+/// As [`run`], or if the baseline does not exist.
+pub fn run_with(name: &str, hosts: u16, keep: bool, options: &Options) -> Result<bool> {
     interrupt::end_lab_on_signal(&LabName::new(name)?)?;
+    let resolve = |path: &PathBuf| path.canonicalize().map_err(Error::io(format!("find {}", path.display())));
+    let baseline = options.baseline.as_ref().map(resolve).transpose()?;
+    let (seconds, met) = run_lab(name, hosts, keep, options, None)?;
+    let Some(baseline) = baseline else { return Ok(met) };
+    say!("baseline: {}", baseline.display());
+    let (baseline_seconds, _) = run_lab(name, hosts, keep, options, Some(&baseline))?;
+    Ok(verdict("convergence time against the baseline", seconds / baseline_seconds, "x", SHARE_OF_BASELINE) && met)
+}
+
+/// Returns the convergence time in seconds, and whether the targets were met.
+fn run_lab(name: &str, hosts: u16, keep: bool, options: &Options, daemon: Option<&Path>) -> Result<(f64, bool)> {
+    if hosts < 2 {
+        return Err(Error::Unproven("the benchmark needs at least 2 hosts".to_owned()));
+    }
     say!("{hosts} hosts; initial load average: {}", measure::load()?);
-    let lab = Lab::build(name)?.hosts(hosts).without_daemons()?;
-    let outcome = figures(&lab);
+    let all = hosts.saturating_add(if options.includes(Part::Join) { NEWCOMERS } else { 0 });
+    let mut builder = Lab::build(name)?.hosts(all);
+    if let Some(daemon) = daemon {
+        builder = (1..=all).fold(builder, |builder, number| builder.daemon(number, daemon));
+    }
+    let lab = builder.without_daemons()?;
+    let outcome = figures(&lab, hosts, options);
     if outcome.is_err() && keep {
         say!("the lab is still running; remove it with: meshlab down --name {name}");
         lab.leave_running();
         return outcome;
     }
-    let met = outcome?;
+    let figures = outcome?;
     lab.down()?;
-    Ok(met)
+    Ok(figures)
 }
 
-fn figures(lab: &Lab) -> Result<bool> {
-    let formed = forming(lab)?;
-    let formed = verdict("convergence", formed, "s", FORMED_S);
-    say!("  {}", links(lab)?);
-    let rested = settling(lab.hosts())?;
-    say!("stable after another {:.0} s: {}; load {}", rested.as_secs_f64(), links(lab)?, measure::load()?);
-    let idle = idling(lab)?;
-    let again = restarting(lab)?;
-    Ok(formed && idle && again)
+fn figures(lab: &Lab, hosts: u16, options: &Options) -> Result<(f64, bool)> {
+    let (members, newcomers) = lab.hosts().split_at(usize::from(hosts));
+    let seconds = forming(members)?;
+    // Every daemon learns of every other, all on the same cores.
+    let mut met = verdict("convergence", seconds, "s", FORMED_S * (f64::from(hosts) / 100.0).max(1.0).powi(2));
+    let spent = samples(members)?;
+    say!(
+        "  cost per daemon: {:.2} s of CPU, {:.0} kB sent",
+        mean(&spent, |sample| sample.cpu_s),
+        mean(&spent, |sample| sample.sent_bytes / 1e3)
+    );
+    if options.only == [Part::Convergence] {
+        return Ok((seconds, met));
+    }
+    match options.settle {
+        Some(seconds) => thread::sleep(Duration::from_secs(seconds.into())),
+        None => say!("stable after another {:.0} s", settling(members)?.as_secs_f64()),
+    }
+    say!("  {}", links(members)?);
+    if options.includes(Part::Idle) {
+        met &= idling(members)?;
+    }
+    if options.includes(Part::Join) {
+        met &= join::time_joins(newcomers, members)?;
+    }
+    if options.includes(Part::Restart) {
+        met &= restarting(lab)?;
+    }
+    Ok((seconds, met))
 }
 
 /// Starts all daemons and returns the seconds until each sees all others.
-fn forming(lab: &Lab) -> Result<f64> {
+fn forming(hosts: &[Host]) -> Result<f64> {
     let begun = Instant::now();
-    lab.hosts().iter().try_for_each(Host::start)?;
-    say!("{} daemons started after {:.1} s", lab.hosts().len(), begun.elapsed().as_secs_f64());
-    wait_for_convergence(lab.hosts())?;
+    hosts.iter().try_for_each(Host::start)?;
+    say!("{} daemons started after {:.1} s", hosts.len(), begun.elapsed().as_secs_f64());
+    wait_for_convergence(hosts)?;
     Ok(begun.elapsed().as_secs_f64())
 }
 
@@ -95,11 +183,11 @@ fn settling(hosts: &[Host]) -> Result<Duration> {
     Ok(since - begun)
 }
 
-fn idling(lab: &Lab) -> Result<bool> {
-    let before = samples(lab)?;
+fn idling(hosts: &[Host]) -> Result<bool> {
+    let before = samples(hosts)?;
     thread::sleep(IDLE);
     interrupt::check()?;
-    let after = samples(lab)?;
+    let after = samples(hosts)?;
     let spent: Vec<Sample> = after.iter().zip(&before).map(|(after, before)| after.since(before)).collect();
     let percent = |sample: &Sample| 100.0 * sample.cpu_s / IDLE.as_secs_f64();
     let megabytes = |sample: &Sample| sample.resident_bytes / 1e6;
@@ -117,6 +205,9 @@ fn restarting(lab: &Lab) -> Result<bool> {
     let (restarted, others): (Vec<&Host>, Vec<&Host>) =
         lab.hosts().iter().partition(|host| host.number().get() % 2 == 0);
     let before = lab.hosts().iter().map(measure::established).sum::<Result<usize>>()?;
+    if before == 0 {
+        return Err(Error::Unproven("the logs show no established control link; has the message changed?".to_owned()));
+    }
     let spent_before: Vec<Sample> = others.iter().map(|host| measure::sample(host)).collect::<Result<_>>()?;
     restarted.iter().try_for_each(|host| host.kill())?;
     let begun = Instant::now();
@@ -139,7 +230,7 @@ fn restarting(lab: &Lab) -> Result<bool> {
         mean(&spent, |sample| sample.cpu_s),
         mean(&spent, |sample| sample.sent_bytes / 1e3)
     );
-    say!("  {}", links(lab)?);
+    say!("  {}", links(lab.hosts())?);
     Ok(whole && bounded)
 }
 
@@ -179,20 +270,20 @@ fn with_log(error: Error, host: &Host) -> Error {
     Error::TimedOut { what, deadline, missing: format!("{missing}; last log lines:\n{}", host.log_tail()) }
 }
 
-fn links(lab: &Lab) -> Result<String> {
+fn links(hosts: &[Host]) -> Result<String> {
     let count = |host: &Host| -> Result<usize> {
         let status: Status = host.get("/v1/status")?;
         Ok(status.connections.get(&ConnectionState::Established).copied().unwrap_or_default())
     };
-    let mut counts: Vec<usize> = lab.hosts().iter().map(count).collect::<Result<_>>()?;
+    let mut counts: Vec<usize> = hosts.iter().map(count).collect::<Result<_>>()?;
     counts.sort_unstable();
     let (min, max) = (counts.first().copied().unwrap_or_default(), counts.last().copied().unwrap_or_default());
     let mean = counts.iter().sum::<usize>() as f64 / counts.len().max(1) as f64;
     Ok(format!("links per node: {min} to {max}, mean {mean:.1}"))
 }
 
-fn samples(lab: &Lab) -> Result<Vec<Sample>> {
-    lab.hosts().iter().map(measure::sample).collect()
+fn samples(hosts: &[Host]) -> Result<Vec<Sample>> {
+    hosts.iter().map(measure::sample).collect()
 }
 
 fn verdict(what: &str, value: f64, unit: &str, target: f64) -> bool {
