@@ -54,7 +54,8 @@ pub use self::message::{BlockRequest, Denial, MAX_MESSAGE, Message, Promise};
 pub use self::ownership::record::{
     Ballot, Block, OwnershipRecord, Receipt, Transfer, WITNESSES, read_quorum, write_quorum,
 };
-pub use self::recovery::MAX_ABSENCE;
+pub use self::recovery::{MAX_ABSENCE, RECOVERY_TIMEOUT, RecoveryMode};
+pub use self::removal::DEAD_AFTER;
 pub use self::ring::Ownership;
 pub use self::ring::range_change::configure_ranges;
 pub use self::snapshot::{AcceptorState, BlockState, Change, HeldBlock, LocalRecord, Snapshot};

@@ -28,6 +28,8 @@ pub(crate) struct Peers {
     /// Members that sent a message. Gossip can reach a peer that messages cannot.
     responsive: BTreeSet<PeerId>,
     last_seen: BTreeMap<PeerId, Instant>,
+    /// Peers that this or an earlier incarnation has seen alive, until they are removed.
+    roster: BTreeSet<PeerId>,
     /// Ranges of the members that are alive.
     ranges: BTreeMap<PeerId, Ranges>,
     /// When a member last became reachable.
@@ -48,6 +50,7 @@ impl Peers {
             alive: BTreeSet::new(),
             responsive: BTreeSet::new(),
             last_seen: BTreeMap::new(),
+            roster: BTreeSet::new(),
             ranges: BTreeMap::new(),
             last_arrival: now,
             synced: false,
@@ -64,6 +67,7 @@ impl Peers {
         let any_arrived = !alive.is_subset(&self.alive);
         if any_arrived {
             self.last_arrival = now;
+            self.roster.extend(alive.difference(&self.alive));
         }
         self.last_seen.extend(self.alive.difference(&alive).map(|peer| (*peer, now)));
         self.responsive.retain(|peer| alive.contains(peer));
@@ -86,6 +90,9 @@ impl Peers {
         let changed = !latest.keys().eq(&self.removed);
         self.removed = latest.keys().copied().collect();
         self.removals = latest;
+        for peer in self.removed.difference(&self.alive) {
+            self.roster.remove(peer);
+        }
         changed
     }
 
@@ -96,6 +103,14 @@ impl Peers {
 
     pub(crate) fn mark_seen(&mut self, peer: PeerId, now: Instant) {
         self.last_seen.insert(peer, now);
+    }
+
+    pub(crate) fn remember(&mut self, peers: impl IntoIterator<Item = PeerId>) {
+        self.roster.extend(peers.into_iter().filter(|peer| *peer != self.me && !self.removed.contains(peer)));
+    }
+
+    pub(crate) fn roster(&self) -> &BTreeSet<PeerId> {
+        &self.roster
     }
 
     pub(crate) fn mark_synced(&mut self) {

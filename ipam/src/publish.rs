@@ -71,8 +71,9 @@ impl Publisher {
 
     fn publish_record(&mut self, view: &View<'_>, out: &mut Decision) {
         let Some(local) = &view.snapshot.deed else { return };
-        let record =
-            DeedRecord { round: local.deed.ballot.round, witnesses: local.anchors.clone(), leaves: view.draining };
+        // Peers remove a drained node whose record is empty, so it must first list every block that pods may use.
+        let leaves = view.draining && (self.record.leaves || local.in_transit.is_empty());
+        let record = DeedRecord { round: local.deed.ballot.round, witnesses: local.anchors.clone(), leaves };
         if self.record != record {
             self.record = record.clone();
             out.effects.push(Effect::PublishDeed(record));

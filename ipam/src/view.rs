@@ -8,6 +8,7 @@ use meshwork_wire::PeerId;
 use crate::alloc::space::AddressSpace;
 use crate::config::Config;
 use crate::peers::Peers;
+use crate::recovery::RecoveryMode;
 use crate::ring::RingState;
 use crate::snapshot::{LocalRecord, Snapshot};
 
@@ -19,6 +20,7 @@ pub(crate) struct View<'a> {
     pub(crate) started: Instant,
     pub(crate) me: PeerId,
     pub(crate) config: &'a Config,
+    pub(crate) mode: RecoveryMode,
     pub(crate) snapshot: &'a Snapshot,
     pub(crate) peers: &'a Peers,
     pub(crate) ring: &'a RingState,
@@ -33,6 +35,20 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
+    pub(crate) fn is_strict(&self) -> bool {
+        self.mode == RecoveryMode::Strict
+    }
+
+    /// Whether a peer, reachable or not, has published this node's IPv4 range.
+    pub(crate) fn published_same_range(&self, peer: PeerId) -> bool {
+        self.peers.get(peer).and_then(|member| member.ranges).is_some_and(|ranges| ranges.v4 == self.config.range4)
+    }
+
+    /// Since when a peer has been unreachable, as far as this incarnation knows. `None` if it is reachable.
+    pub(crate) fn absent_since(&self, peer: PeerId) -> Option<Instant> {
+        (!self.peers.is_reachable(peer)).then(|| self.peers.last_seen(peer).unwrap_or(self.started))
+    }
+
     /// Digest of a node's published ring entries, as known here.
     pub(crate) fn digest_of(&self, node: PeerId) -> u64 {
         if node == self.me { self.published_digest } else { self.ring.remote().digest(node) }
@@ -43,13 +59,13 @@ impl View<'_> {
         self.peers.ranges().get(&peer).is_some_and(|ranges| ranges.v4 == self.config.range4)
     }
 
-    /// All nodes that are not removed, including this one, except `excluded`. Gossip forgets dead peers when the whole
-    /// mesh restarts, so the ring and the snapshot are consulted too.
+    /// All nodes that are reachable or not removed, except `excluded`. Gossip forgets dead peers when the whole mesh
+    /// restarts, so the ring and the snapshot are consulted too.
     pub(crate) fn all_nodes_except(&self, excluded: PeerId) -> BTreeSet<PeerId> {
         let witnesses = self.snapshot.deed.iter().flat_map(LocalRecord::acceptors);
-        let stored = self.snapshot.wards.keys().chain(witnesses);
+        let stored = self.snapshot.wards.keys().chain(witnesses).chain(self.peers.roster());
         let known = self.peers.members().keys().chain(self.ring.owners()).chain(stored).copied();
-        let all = known.filter(|peer| !self.peers.is_removed(*peer)).chain([self.me]);
+        let all = known.filter(|peer| !self.peers.is_gone(*peer)).chain([self.me]);
         all.filter(|peer| *peer != excluded).collect()
     }
 }

@@ -1,7 +1,8 @@
 //! The free list of one address family, with addresses represented as numbers.
 //!
-//! Fresh addresses are allocated first, lowest first, which keeps large blocks intact. Reclaimed ones follow, then
-//! recently freed ones in FIFO order. This delays reuse, so that stale traffic does not reach a new pod.
+//! Fresh addresses are allocated first, lowest first, which keeps large blocks intact. Recently freed ones follow in
+//! FIFO order, so that stale traffic does not reach a new pod. Reclaimed blocks come last and are used from the top,
+//! because a removed peer that runs again leases from the bottom.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +16,15 @@ const MAX_QUEUED: usize = 4096;
 pub(crate) enum Usage {
     /// No known use.
     Fresh,
-    /// A removed peer may have used it.
-    Reclaimed,
     /// Recently freed.
     Freed,
+    /// A removed peer may still use it.
+    Reclaimed,
+}
+
+impl Usage {
+    /// In order of preference.
+    pub(crate) const ALL: [Self; 3] = [Self::Fresh, Self::Freed, Self::Reclaimed];
 }
 
 /// A subset of the addresses.
@@ -91,8 +97,8 @@ impl FreeList {
     /// The next number to allocate, from the pool with this span or from the common section.
     pub(crate) fn next(&self, pool: Option<(u32, u32)>) -> Option<u32> {
         match pool {
-            None => self.common.next(),
-            Some(span) => self.pools.iter().find(|(of, _)| *of == span)?.1.next(),
+            None => self.common.next(&self.from_removed),
+            Some(span) => self.pools.iter().find(|(of, _)| *of == span)?.1.next(&self.from_removed),
         }
     }
 
@@ -188,9 +194,10 @@ impl Section {
         self.fresh.len() + self.reclaimed.len() + self.queue.len() as u64
     }
 
-    fn next(&self) -> Option<u32> {
-        let unused = self.fresh.first().or_else(|| self.reclaimed.first());
-        unused.or_else(|| self.queue.values().next().copied())
+    fn next(&self, from_removed: &IntervalSet) -> Option<u32> {
+        let freed = || self.queue.values().copied();
+        let own = self.fresh.first().or_else(|| freed().find(|number| !from_removed.contains(*number)));
+        own.or_else(|| self.reclaimed.spans().last().map(|(_, last)| last)).or_else(|| freed().next())
     }
 
     fn add_to(&self, free: &mut IntervalSet, max_usage: Usage) {
@@ -226,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn reclaimed_numbers_come_between_fresh_and_freed_ones() {
+    fn reclaimed_numbers_come_last_and_highest_first() {
         let mut from_removed = IntervalSet::default();
         from_removed.insert(1, 3);
         let mut list = FreeList::new([(2, 5)], from_removed, []);
@@ -234,13 +241,13 @@ mod tests {
         assert_eq!(
             [Usage::Fresh, Usage::Reclaimed, Usage::Freed]
                 .map(|max_usage| list.matching(Scope::Common, max_usage).len()),
-            [1, 3, 4]
+            [1, 4, 2]
         );
         list.take(2);
         list.enqueue(2, 2);
         list.dequeue(2);
         let taken = std::iter::from_fn(|| list.next(None).inspect(|number| list.take(*number)));
-        assert_eq!(taken.collect::<Vec<_>>(), [4, 2, 3, 5]);
+        assert_eq!(taken.collect::<Vec<_>>(), [4, 5, 3, 2]);
     }
 
     #[test]

@@ -66,7 +66,7 @@ impl Allocator {
 
     /// Answers queued requests, up to the first that needs a commit.
     pub(crate) fn serve(&mut self, view: &View<'_>, permit: LeasePermit, requester: &Requester, out: &mut Decision) {
-        if view.confirmed && view.ring.exists() {
+        if (view.confirmed || permit.new) && view.ring.exists() {
             self.pending.retain(|pending| out.has_changes() || !try_reply(view, permit, requester, pending, out));
         }
     }
@@ -180,7 +180,8 @@ fn store(view: &View<'_>, lease: &Lease, out: &mut Decision) {
         view.space.release(view.snapshot, view.ring, &[before], out);
     }
     view.space.unqueue(&lease.pod.addresses, out);
-    if view.snapshot.is_pristine() {
+    // On a rolled-back disk, a new version would supersede the blocks that were donated since.
+    if view.confirmed {
         mark_used(view, out);
     }
     out.changes.push(Change::PutLease(lease.clone()));

@@ -62,7 +62,10 @@ impl Ipam {
                 self.publisher.mark_dirty();
             }
             Input::Trust => self.recovery.trust(),
-            Input::StoodStill => self.recovery.start(view!(self), 0),
+            Input::StoodStill => {
+                self.recovery.start(view!(self), 0);
+                self.auto_removal.on_suspended();
+            }
         }
     }
 
@@ -157,6 +160,7 @@ impl Ipam {
         self.bootstrap.update_voters(view!(self));
         self.update_removed();
         self.removals.on_members(&self.peers);
+        self.auto_removal.on_members(view!(self));
         self.writer.review_witnesses();
         self.recovery.start_if_removed(view!(self));
         self.on_gossip(ring_changed, out);
@@ -165,6 +169,7 @@ impl Ipam {
     fn on_gossip(&mut self, ring_changed: bool, out: &mut Decision) {
         self.agenda.reconcile = true;
         if ring_changed {
+            self.writer.on_ring_changed(view!(self));
             out.effects.push(Effect::OwnershipChanged);
         }
     }

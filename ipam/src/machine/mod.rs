@@ -11,6 +11,7 @@ macro_rules! view {
             started: $ipam.started,
             me: $ipam.me,
             config: &$ipam.config,
+            mode: $ipam.mode,
             snapshot: &$ipam.snapshot,
             peers: &$ipam.peers,
             ring: &$ipam.ring,
@@ -50,9 +51,10 @@ use crate::ownership::witness::Witness;
 use crate::ownership::writer::RecordWriter;
 use crate::peers::Peers;
 use crate::publish::Publisher;
-use crate::recovery::Recovery;
 use crate::recovery::claims::Claims;
+use crate::recovery::{Recovery, RecoveryMode};
 use crate::removal::Removals;
+use crate::removal::automatic::AutoRemoval;
 use crate::ring::{Ownership, RingState};
 use crate::snapshot::{Change, Snapshot};
 use crate::status::{Diagnostics, Status};
@@ -69,6 +71,7 @@ const STORAGE_BACKOFF: Duration = Duration::from_secs(1);
 pub struct Ipam {
     // State that the sub-protocols read through a `View`.
     config: Config,
+    mode: RecoveryMode,
     me: PeerId,
     started: Instant,
     now: Instant,
@@ -89,6 +92,7 @@ pub struct Ipam {
     recovery: Recovery,
     claims: Claims,
     removals: Removals,
+    auto_removal: AutoRemoval,
     publisher: Publisher,
 
     agenda: Agenda,
@@ -120,6 +124,7 @@ impl Ipam {
         let me = config.identity.peer_id();
         let mut ipam = Self {
             me,
+            mode: RecoveryMode::Strict,
             started: now,
             now,
             peers: Peers::new(me, now),
@@ -136,6 +141,7 @@ impl Ipam {
             recovery: Recovery::new(&durable),
             claims: Claims::default(),
             removals: Removals::default(),
+            auto_removal: AutoRemoval::default(),
             publisher: Publisher::new(),
             agenda: Agenda { reconcile: true, ..Agenda::default() },
             config,
@@ -146,6 +152,23 @@ impl Ipam {
         ipam.update_removed();
         ipam.recovery.on_restore(view!(ipam));
         Ok(ipam)
+    }
+
+    /// Sets the recovery mode, which is [`RecoveryMode::Strict`] until then. Call it at startup.
+    pub fn set_recovery_mode(&mut self, mode: RecoveryMode) {
+        self.mode = mode;
+    }
+
+    /// Adds the peers that earlier incarnations knew. They count towards majorities and can be removed, even if gossip
+    /// has forgotten them. Call it at startup.
+    pub fn remember_peers(&mut self, peers: impl IntoIterator<Item = PeerId>) {
+        self.peers.remember(peers);
+    }
+
+    /// Removes peers that a majority has been unable to reach for this long, and for at least [`crate::DEAD_AFTER`].
+    /// Call it at startup.
+    pub fn remove_dead_after(&mut self, timeout: Duration) {
+        self.auto_removal.set_timeout(timeout);
     }
 
     /// Reserves pools for the requests that name them. Call it at startup. Existing leases are not affected.
@@ -225,10 +248,16 @@ impl Ipam {
         decision.effects.iter().filter_map(instead).collect()
     }
 
-    /// Whether recovery has confirmed the stored state, so that addresses may be leased and transferred.
+    /// Whether recovery has confirmed the stored state, so that blocks may be transferred.
     #[must_use]
     pub fn is_proven(&self) -> bool {
         self.recovery.is_confirmed()
+    }
+
+    /// Whether the next incarnation may set [`Config::resumed`]. Peers remove a drained node soon after it stops.
+    #[must_use]
+    pub fn is_resumable(&self) -> bool {
+        self.is_proven() && !self.drain.is_active()
     }
 
     /// The status as of the last input.
@@ -288,10 +317,8 @@ impl Ipam {
     }
 
     fn lease_permit(&self) -> LeasePermit {
-        LeasePermit {
-            existing: !self.recovery.is_running(),
-            new: self.recovery.is_confirmed() && !self.agenda.reconcile,
-        }
+        let new = self.recovery.may_lease(view!(self)) && !self.agenda.reconcile;
+        LeasePermit { existing: new || !self.recovery.is_running(), new }
     }
 
     /// Recomputes everything that is derived from the snapshot.

@@ -16,7 +16,7 @@ use crate::removal::drop_returned;
 use crate::removal::pending::Progress;
 use crate::removal::reclaim::next_write;
 use crate::removal::write::CommittedWrite;
-use crate::ring::blocks::{merge_buddies, yield_superseded};
+use crate::ring::blocks::{mark_used, merge_buddies, yield_superseded};
 use crate::ring::prefix::size;
 use crate::ring::select::preferred_ring;
 use crate::snapshot::Change;
@@ -63,6 +63,7 @@ impl Ipam {
             self.writer.poll_timeout(view),
             self.transfers.poll_timeout(view, &self.writer),
             self.removals.poll_timeout(view, self.agenda.storage_retry),
+            self.auto_removal.poll_timeout(),
             self.witness.poll_timeout(view),
             self.drain.poll_timeout(self.now, &self.donor),
             self.agenda.storage_retry,
@@ -157,8 +158,11 @@ impl Ipam {
 
     /// Reconciles the held blocks with the ring and with open transfers.
     fn reconcile(&mut self, out: &mut Decision) {
-        if self.recovery.is_running() || !self.agenda.reconcile {
+        if !self.agenda.reconcile {
             return;
+        }
+        if self.recovery.is_running() {
+            return self.reconcile_unconfirmed(out);
         }
         self.run_until_change(out, &[Self::select_ring, Self::answer_offers]);
         if !out.has_changes() {
@@ -168,11 +172,29 @@ impl Ipam {
                     |ipam, out| ipam.transfers.close(view!(ipam), &ipam.removals.records(), out),
                     |ipam, out| yield_superseded(view!(ipam), out),
                     |ipam, out| merge_buddies(view!(ipam), out),
+                    |ipam, out| {
+                        // Leases that were granted during recovery left the ring pristine.
+                        if ipam.recovery.is_confirmed() && !ipam.snapshot.leases.is_empty() {
+                            mark_used(view!(ipam), out);
+                        }
+                    },
                 ],
             );
             self.write_record(out);
         }
         self.agenda.reconcile = out.has_changes();
+    }
+
+    /// Gives up the addresses that peers own, before and while an unconfirmed node leases.
+    fn reconcile_unconfirmed(&mut self, out: &mut Decision) {
+        if self.recovery.has_timed_out(view!(self)) {
+            yield_superseded(view!(self), out);
+            // Further writes under the old ballot could make a rolled-back record look later than the witnesses' copy.
+            if self.recovery.may_write() {
+                self.write_record(out);
+            }
+            self.agenda.reconcile = out.has_changes();
+        }
     }
 
     fn select_ring(&mut self, out: &mut Decision) {
@@ -209,6 +231,9 @@ impl Ipam {
     }
 
     fn advance_removals(&mut self, out: &mut Decision) {
+        for (peer, trigger) in self.auto_removal.scan(view!(self)) {
+            self.removals.start_automatic(view!(self), peer, trigger);
+        }
         if !self.recovery.is_confirmed() {
             return;
         }

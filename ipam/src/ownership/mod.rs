@@ -7,6 +7,7 @@
 //! There is one instance per owner, whose value is rewritten under the same ballot.
 
 pub(crate) mod accept;
+pub(crate) mod majority;
 pub(crate) mod prepare;
 pub(crate) mod record;
 pub(crate) mod witness;

@@ -106,6 +106,10 @@ impl PreparePhase {
         self.removed == *removed
     }
 
+    pub(crate) fn has_promise(&self, node: PeerId) -> bool {
+        self.promises.contains_key(&node)
+    }
+
     pub(crate) fn is_promised_by(&self, nodes: &BTreeSet<PeerId>) -> bool {
         nodes.iter().all(|peer| self.promises.contains_key(peer))
     }
@@ -168,6 +172,15 @@ impl PreparePhase {
     /// Whether the promises cover every committed write, provided that less than a write quorum lost its disks.
     pub(crate) fn has_quorum(&self, removed: &BTreeSet<PeerId>) -> bool {
         self.sets.iter().all(|set| self.has_quorum_of(set, removed))
+    }
+
+    /// Like [`Self::has_quorum`], assuming that no confirmed witness has had its disk rolled back.
+    pub(crate) fn has_stale_quorum(&self, removed: &BTreeSet<PeerId>) -> bool {
+        self.sets.iter().all(|set| {
+            let promises = set.iter().filter_map(|witness| self.promises.get(witness));
+            let usable = promises.filter(|promise| promise.is_fresh || promise.is_proven).count();
+            usable >= read_quorum(set.len()) || self.has_quorum_of(set, removed)
+        })
     }
 
     fn has_quorum_of(&self, set: &[PeerId], removed: &BTreeSet<PeerId>) -> bool {

@@ -227,7 +227,9 @@ fn is_reclaiming(view: &View<'_>, removed: &RemovedRecords<'_>, owner: PeerId, p
         let written = removed.written(peer);
         let is_reassigned = |block: &Block| still_owned(view, peer, *block, &Ring::default(), []).is_empty();
         let remains = |block: &Block| written.is_some() || !is_visible(block.prefix) || !is_reassigned(block);
-        let record = written.or(view.snapshot.record_of(peer));
+        // Deferred removals must not wait for each other, so the remover with the lowest ID goes first.
+        let is_deferred = proposer != owner && proposer <= view.me && !view.is_strict();
+        let record = written.or(view.snapshot.record_of(peer).filter(|_| !is_deferred));
         record.is_some_and(|record| record.owned.iter().any(remains) || record.given.iter().any(is_incoming))
     })
 }

@@ -11,7 +11,9 @@ use crate::effect::Decision;
 use crate::message::Message;
 use crate::ownership::RemovedRecords;
 use crate::ownership::accept::{AcceptPhase, RETRY_INTERVAL};
-use crate::ownership::record::{Ballot, Block, OwnershipRecord, Receipt, Transfer, WITNESSES};
+use crate::ownership::majority::Voters;
+use crate::ownership::record::{Ballot, Block, OwnershipRecord, Receipt, Transfer, WITNESSES, write_quorum};
+use crate::recovery::RECOVERY_TIMEOUT;
 use crate::snapshot::{BlockState, Change, HeldBlock, LocalRecord, Snapshot};
 use crate::view::View;
 
@@ -86,10 +88,14 @@ impl RecordWriter {
         }
     }
 
-    /// Marks the last write as committed once both the old and the new witnesses have a quorum.
+    /// Marks the last write as committed once both the old and the new witnesses have a quorum, or a majority of
+    /// all nodes stands in for them.
     pub(crate) fn commit(&self, view: &View<'_>, out: &mut Decision) {
         let Some(local) = view.snapshot.deed.as_ref().filter(|local| !local.recorded) else { return };
-        if [&local.anchors, &local.deed.witnesses].iter().all(|set| self.accept.has_quorum(set, view.peers)) {
+        let has_quorums =
+            [&local.anchors, &local.deed.witnesses].iter().all(|set| self.accept.has_quorum(set, view.peers));
+        let has_stored = |node| node == view.me || self.accept.is_acked_by(node);
+        if has_quorums || (uses_majority(view, local) && Voters::new(view).more_than_half(has_stored)) {
             out.changes.push(Change::PutDeed(Box::new(LocalRecord::committed(local.deed.clone()))));
         }
     }
@@ -109,6 +115,12 @@ impl RecordWriter {
     /// Notes that better witnesses may be available.
     pub(crate) fn review_witnesses(&mut self) {
         self.witnesses_reviewed = false;
+    }
+
+    /// A new owner can fill a vacancy or replace a dead witness.
+    pub(crate) fn on_ring_changed(&mut self, view: &View<'_>) {
+        let witnesses = view.snapshot.record().into_iter().flat_map(|record| &record.witnesses);
+        self.witnesses_reviewed &= witnesses.filter(|witness| !view.peers.is_dead(**witness)).count() == WITNESSES;
     }
 
     /// Replaces witnesses that have left or died, and adds missing ones.
@@ -167,7 +179,8 @@ impl RecordWriter {
         let local = view.snapshot.deed.as_ref().filter(|_| view.may_write)?;
         let prune = idle_record(view).and(self.closed_since).map(|since| since + PRUNE_DELAY);
         let retry = self.accept.poll_timeout(view.now, live_acceptors(view, local), retry_interval(local));
-        retry.into_iter().chain(prune).min()
+        let losses = local.acceptors().filter_map(|witness| lost_at(view, *witness));
+        losses.filter(|at| !local.recorded && *at > view.now).chain(retry).chain(prune).min()
     }
 }
 
@@ -203,8 +216,26 @@ fn idle_record<'a>(view: &View<'a>) -> Option<&'a LocalRecord> {
     view.snapshot.deed.as_ref().filter(|local| local.recorded && view.confirmed)
 }
 
-fn live_acceptors(view: &View<'_>, local: &LocalRecord) -> impl Iterator<Item = PeerId> {
-    local.acceptors().copied().filter(|witness| view.peers.is_alive(*witness))
+/// Whether the last write goes to all nodes, because too many witnesses are lost and a majority is reachable.
+pub(crate) fn uses_majority(view: &View<'_>, local: &LocalRecord) -> bool {
+    let remains = |witness: &&PeerId| lost_at(view, **witness).is_none_or(|at| view.now < at);
+    let lacks_quorum = |set: &[PeerId]| {
+        let is_awaited = |witness: &PeerId| !remains(&witness) && !view.peers.is_removed(*witness);
+        set.iter().filter(remains).count() < write_quorum(set.len()) && set.iter().any(is_awaited)
+    };
+    !local.recorded
+        && (lacks_quorum(&local.anchors) || lacks_quorum(&local.deed.witnesses))
+        && Voters::new(view).more_than_half(|node| view.peers.is_reachable(node))
+}
+
+/// When this node stops waiting for an unreachable witness.
+fn lost_at(view: &View<'_>, witness: PeerId) -> Option<Instant> {
+    view.absent_since(witness).filter(|_| !view.is_strict()).map(|since| since + RECOVERY_TIMEOUT)
+}
+
+fn live_acceptors<'a>(view: &View<'a>, local: &'a LocalRecord) -> impl Iterator<Item = PeerId> {
+    let others = uses_majority(view, local).then(|| view.peers.alive()).into_iter().flatten();
+    local.acceptors().filter(|witness| view.peers.is_alive(**witness)).chain(others).copied()
 }
 
 fn retry_interval(local: &LocalRecord) -> Duration {

@@ -29,16 +29,7 @@ pub(super) fn adopt_record(
 ) {
     let (ballot, stored) = (prepare.ballot(), &view.snapshot.parts);
     let local = view.snapshot.deed.clone().unwrap_or_else(|| LocalRecord::initial(view.me));
-    let latest = prepare.latest().filter(|remote| {
-        // A different value of the same rank was written by a lost incarnation.
-        let is_later = remote.rank() >= local.deed.rank() && **remote != local.deed;
-        // An uncommitted local write does not override an earlier removal.
-        let was_removed = remote.ballot.writer != view.me && !local.recorded;
-        // No peer can own any of a ring that this node created but never committed.
-        let created_ring = remote.ring == RingId::default() && local.deed.taken.is_empty();
-        !created_ring && (is_later || was_removed)
-    });
-    let Some(latest) = latest else {
+    let Some(latest) = later_record(view, prepare, &local) else {
         let record = OwnershipRecord { ballot, write: 1, ..writer.draft(&local.deed, stored, &[]) };
         return store_record(view, record, local.anchors, local.in_transit, out);
     };
@@ -63,6 +54,25 @@ pub(super) fn adopt_record(
         info!(addresses = lost.len(), "some of this node's addresses now belong to peers");
     }
     store_record(view, record, latest.witnesses.clone(), uncommitted, out);
+}
+
+/// The copy among the promises that overrides the local record, if any.
+pub(super) fn later_record<'a>(
+    view: &View<'_>,
+    prepare: &'a PreparePhase,
+    local: &LocalRecord,
+) -> Option<&'a OwnershipRecord> {
+    // A majority without the witnesses may return a removal from which this node recovered long ago.
+    let is_current = view.is_strict() || prepare.has_quorum(view.peers.removed());
+    prepare.latest().filter(|remote| {
+        // A different value of the same rank was written by a lost incarnation.
+        let is_later = remote.rank() >= local.deed.rank() && **remote != local.deed;
+        // An uncommitted local write does not override an earlier removal.
+        let was_removed = remote.ballot.writer != view.me && !local.recorded && is_current;
+        // No peer can own any of a ring that this node created but never committed.
+        let created_ring = remote.ring == RingId::default() && local.deed.taken.is_empty();
+        !created_ring && (is_later || was_removed)
+    })
 }
 
 /// The blocks that this incarnation received before it learned of `latest`, and their receipts.

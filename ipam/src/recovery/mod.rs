@@ -2,8 +2,8 @@
 //!
 //! The disk may have been rolled back, or the node removed while it was down. Unless it resumes directly from its
 //! previous incarnation, the node first acquires its own record at a higher ballot, as a remover would. This fences
-//! earlier incarnations and reveals any later state. Until then it neither leases nor transfers; running pods keep
-//! their addresses.
+//! earlier incarnations and reveals any later state. Until then it transfers no blocks, and the [`RecoveryMode`]
+//! decides whether it leases. Running pods keep their addresses.
 
 mod adopt;
 mod backoff;
@@ -19,11 +19,12 @@ use meshwork_wire::{Incarnation, PeerId};
 
 use crate::effect::Decision;
 use crate::message::Promise;
+use crate::ownership::majority::Voters;
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, is_plausible_round};
-use crate::ownership::writer::RecordWriter;
+use crate::ownership::writer::{RecordWriter, uses_majority};
 use crate::peers::{DISCOVERY_TIMEOUT, list_peers};
-use crate::recovery::adopt::adopt_record;
+use crate::recovery::adopt::{adopt_record, later_record};
 use crate::recovery::backoff::ReminderBackoff;
 use crate::recovery::rollback::{restore_blocks, restore_leases, restore_record};
 use crate::ring::interval::IntervalSet;
@@ -34,6 +35,20 @@ use crate::view::View;
 /// How long a process may be down or suspended and still skip recovery. An unforced removal requires 30 s of
 /// unreachability; the difference allows for peers that lost contact at different times.
 pub const MAX_ABSENCE: Duration = Duration::from_secs(20);
+
+/// How long a node waits for its witnesses in [`RecoveryMode::Available`].
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a node does when its witnesses are unreachable. All nodes should use the same mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecoveryMode {
+    /// After [`RECOVERY_TIMEOUT`] it leases from its stored blocks, and a majority of all nodes stands in for the
+    /// witnesses. Addresses can be duplicated after a disk rollback or the return of a removed node.
+    Available,
+    /// It waits for them.
+    Strict,
+}
 
 const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
@@ -90,6 +105,17 @@ impl Recovery {
 
     pub(crate) fn is_superseded(&self) -> bool {
         self.superseded
+    }
+
+    /// Whether a running recovery has stopped waiting for the witnesses.
+    pub(crate) fn has_timed_out(&self, view: &View<'_>) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.has_timed_out(view))
+    }
+
+    /// Whether the stored blocks are confirmed, or recovery has timed out without evidence against them.
+    pub(crate) fn may_lease(&self, view: &View<'_>) -> bool {
+        !self.superseded
+            && self.attempt.as_ref().is_none_or(|attempt| attempt.has_timed_out(view) && !attempt.is_outdated(view))
     }
 
     /// Whether this node holds the ballot for its own record.
@@ -222,7 +248,9 @@ impl Recovery {
 
     /// Handles a higher ballot for the local record, which means that this node was removed or duplicated.
     pub(crate) fn on_preempted(&mut self, view: &View<'_>, from: PeerId, promised: Ballot) {
-        let applies = |local: &LocalRecord| local.deed.ballot < promised && local.has_acceptor(from);
+        let applies = |local: &LocalRecord| {
+            local.deed.ballot < promised && (local.has_acceptor(from) || uses_majority(view, local))
+        };
         match &mut self.attempt {
             _ if !is_plausible_round(promised.round, view.snapshot.round()) => {}
             Some(attempt) if !attempt.written => attempt.prepare.on_preempted(from, promised),
@@ -267,7 +295,8 @@ impl Recovery {
     pub(crate) fn poll_timeout(&self, view: &View<'_>) -> Option<Instant> {
         let attempt = self.attempt.as_ref()?;
         let reminders = attempt.reminded_by.values().map(|since| *since + REMINDER_TIMEOUT);
-        let deadlines = reminders.chain([attempt.started + DISCOVERY_TIMEOUT, view.peers.stable_at()]);
+        let timeout = (!view.is_strict()).then_some(attempt.started + RECOVERY_TIMEOUT);
+        let deadlines = reminders.chain(timeout).chain([attempt.started + DISCOVERY_TIMEOUT, view.peers.stable_at()]);
         let retry = attempt.prepare.poll_timeout(view.now).filter(|_| !attempt.written);
         deadlines.filter(|deadline| *deadline > view.now).chain(retry).min()
     }
@@ -280,10 +309,18 @@ impl Recovery {
             None => attempt.prepare.missing(),
         };
         Some(match list_peers(missing).filter(|_| attempt.is_overdue(view.now)) {
+            None if self.may_lease(view) => "this node's address blocks are unconfirmed; waiting for peers".to_owned(),
             None => "waiting up to 5 s for peers to confirm this node's address blocks".to_owned(),
+            Some(names) if self.may_lease(view) => format!(
+                "this node's address blocks are unconfirmed because {names} cannot be reached; it leases from them \
+                 but transfers none; restore those peers, or run `meshctl ipam trust` if they are lost"
+            ),
+            Some(names) if !view.is_strict() && !attempt.has_timed_out(view) => {
+                format!("waiting up to 10 s for {names} to confirm this node's address blocks")
+            }
             Some(names) => format!(
                 "cannot confirm this node's address blocks after downtime because {names} cannot be reached; \
-                 restore those peers, remove them if they are dead (`meshctl peer remove`), or declare the local \
+                 restore those peers, remove them on a ready node (`meshctl peer remove`), or declare the local \
                  state current (`meshctl ipam trust`)"
             ),
         })
@@ -295,10 +332,28 @@ impl Attempt {
         now >= self.started + DISCOVERY_TIMEOUT
     }
 
+    fn has_timed_out(&self, view: &View<'_>) -> bool {
+        !view.is_strict() && view.now >= self.started + RECOVERY_TIMEOUT
+    }
+
+    /// Whether peers have reported a removal or a later record that the disk does not reflect yet.
+    fn is_outdated(&self, view: &View<'_>) -> bool {
+        let is_overridden = |local| later_record(view, &self.prepare, local).is_some();
+        !self.written && (view.peers.is_removed(view.me) || view.snapshot.deed.as_ref().is_some_and(is_overridden))
+    }
+
+    /// Whether a majority of all nodes stands in for the witnesses. Reachable witnesses must be among them.
+    fn has_majority(&self, view: &View<'_>) -> bool {
+        let is_awaited = |node: &PeerId| view.peers.is_alive(*node) && !self.prepare.has_promise(*node);
+        self.has_timed_out(view)
+            && !self.prepare.replicas().iter().any(is_awaited)
+            && Voters::new(view).more_than_half(|node| node == view.me || self.prepare.has_promise(node))
+    }
+
     /// Peers that sent a reminder and still have time to send their promise.
     fn awaited(&self, now: Instant) -> impl Iterator<Item = PeerId> {
         let recent = self.reminded_by.iter().filter(move |(_, since)| now < **since + REMINDER_TIMEOUT);
-        recent.map(|(peer, _)| *peer).filter(|peer| !self.prepare.is_promised_by(&[*peer].into()))
+        recent.map(|(peer, _)| *peer).filter(|peer| !self.prepare.has_promise(*peer))
     }
 
     /// Queries more peers if the witnesses are unknown or insufficient. Returns `false` if a new ballot is needed.
@@ -319,7 +374,9 @@ impl Attempt {
         let is_synced = self.synced || (is_overdue && (alive.is_empty() || view.peers.is_synced()));
         // A node without witnesses must not wait forever for peers that gossip reaches but messages do not.
         let has_searched = || view.snapshot.is_witnessed() || is_overdue || self.prepare.is_in_sync_with(view, alive);
-        let has_quorum = || self.prepare.has_quorum(view.peers.removed()) || self.prepare.is_unanimous(view);
+        let has_quorum = || {
+            self.prepare.has_quorum(view.peers.removed()) || self.prepare.is_unanimous(view) || self.has_majority(view)
+        };
         self.trusted || (is_synced && has_searched() && has_quorum() && self.awaited(view.now).next().is_none())
     }
 }

@@ -68,7 +68,8 @@ fn restore_lease(view: &View<'_>, granted: &BTreeSet<PodKey>, name: PodKey, pod:
     // This incarnation leased only addresses that were on no interface, so the lost incarnation's pod has exited.
     let wins =
         |other: &&PodKey| granted.contains(*other) || view.snapshot.leases.get(other).is_some_and(Lease::is_node);
-    if stored.is_some_and(|lease| lease.pod.addresses == pod.addresses) || conflicts.iter().any(wins) {
+    let is_current = granted.contains(&name) || stored.is_some_and(|lease| lease.pod.addresses == pod.addresses);
+    if is_current || conflicts.iter().any(wins) {
         return;
     }
     for other in conflicts {

@@ -2,6 +2,8 @@
 //!
 //! Only the fact of the removal is stored locally. If the remover dies, the next one continues from the record.
 
+pub(crate) mod automatic;
+mod evidence;
 mod leftovers;
 pub(crate) mod pending;
 pub(crate) mod reclaim;
@@ -18,6 +20,7 @@ use crate::ownership::RemovedRecords;
 use crate::ownership::record::{Ballot, OwnershipRecord};
 use crate::ownership::writer::RecordWriter;
 use crate::peers::Peers;
+use crate::removal::automatic::Trigger;
 use crate::removal::leftovers::Leftovers;
 use crate::removal::pending::{History, PendingRemoval, Progress};
 use crate::removal::write::WritePhase;
@@ -26,7 +29,7 @@ use crate::transfer::Unresolved;
 use crate::view::View;
 
 /// How long a peer must be unreachable before it can be removed without force.
-const DEAD_AFTER: Duration = Duration::from_secs(30);
+pub const DEAD_AFTER: Duration = Duration::from_secs(30);
 
 /// The removals that this node is carrying out.
 #[derive(Debug, Default)]
@@ -49,6 +52,14 @@ impl Removals {
             }
         }
         self.start(view, peer).add_request(view, force, request);
+    }
+
+    /// Starts a removal that no operator requested.
+    pub(crate) fn start_automatic(&mut self, view: &View<'_>, peer: PeerId, trigger: Trigger) {
+        if !self.pending.contains_key(&peer) {
+            tracing::info!(%peer, ?trigger, "removing an unreachable peer automatically");
+            self.start(view, peer).set_trigger(trigger);
+        }
     }
 
     /// Returns a peer's removal, starting it if necessary.
@@ -168,7 +179,7 @@ pub(crate) fn check_removable(
 ) -> Result<(), RemovalError> {
     let member = view.peers.get(peer);
     // Gossip forgets dead peers when the whole mesh restarts, but disks do not.
-    let is_known = view.peers.is_removed(peer) || view.snapshot.wards.contains_key(&peer) || view.ring.is_owner(peer);
+    let is_known = view.peers.is_removed(peer) || view.all_nodes_except(view.me).contains(&peer);
     // A node that has just started cannot know how long the peer has been down.
     let may_be_alive = member.map_or(view.now < view.started + DEAD_AFTER, |member| member.state != MemberState::Dead);
     if peer == view.me {

@@ -13,12 +13,20 @@ use crate::ownership::accept::RETRY_INTERVAL;
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, OwnershipRecord, Transfer};
 use crate::peers::{Peers, list_peers};
+use crate::removal::automatic::Trigger;
+use crate::removal::evidence::{confirms, covers_majority_writes, has_majority, is_fenced, witnesses_suffice};
 use crate::removal::write::{CommittedWrite, Evidence, WritePhase};
 use crate::snapshot::Change;
 use crate::view::View;
 
 /// How long to wait for the witnesses before querying all nodes, or before a forced removal proceeds without them.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long to wait for missing promises before a peer is marked as removed without its blocks being reclaimed.
+const DEFERRAL_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// When an automatic removal that is not writing yet lapses.
+const AUTOMATIC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Backoff that lets a competing remover finish.
 const CONTENTION_BACKOFF: Duration = Duration::from_secs(3);
@@ -69,6 +77,8 @@ pub(super) struct PendingRemoval {
     requests: Vec<(u64, Instant)>,
     /// Whether it serves a request, as opposed to cleaning up after an earlier removal.
     is_requested: bool,
+    /// Set if this node made the request itself.
+    trigger: Option<Trigger>,
     force: bool,
     started: Instant,
     /// When the peer was last declared dead.
@@ -111,6 +121,7 @@ impl PendingRemoval {
             stage: Stage::prepare(view, history, peer),
             requests: Vec::new(),
             is_requested: false,
+            trigger: None,
             force: false,
             started: view.now,
             declared_at: view.now,
@@ -122,9 +133,13 @@ impl PendingRemoval {
 
     pub(super) fn add_request(&mut self, view: &View<'_>, force: bool, request: (u64, Instant)) {
         self.force |= force;
-        self.is_requested = true;
+        (self.is_requested, self.trigger) = (true, None);
         (self.declared_at, self.previous_round) = (view.now, view.peers.removal_round(self.peer));
         self.requests.push(request);
+    }
+
+    pub(super) fn set_trigger(&mut self, trigger: Trigger) {
+        (self.is_requested, self.trigger) = (true, Some(trigger));
     }
 
     pub(super) fn add_witnesses(&mut self, witnesses: &[PeerId]) {
@@ -229,11 +244,15 @@ impl PendingRemoval {
         }
         let is_overdue = view.now >= self.started + WITNESS_TIMEOUT;
         // A repeated removal looks for blocks that the witnesses did not know of.
-        let evidence = if history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue) {
+        let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
+        let is_justified = self.trigger.is_none_or(|trigger| confirms(view, prepare, trigger));
+        let evidence = if has_quorum && is_justified && covers_majority_writes(view, prepare) {
             Evidence::Quorum
-        } else if is_overdue && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
+        } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
             self.restart();
             return Progress::Continue;
+        } else if !is_justified {
+            return Progress::Waiting;
         } else if prepare.is_unanimous(view) {
             if !self.force && !is_fenced(view, peer, prepare) {
                 return self.reply(&Err(RemovalError::Unfenced(peer)), out);
@@ -242,6 +261,17 @@ impl PendingRemoval {
         } else if is_overdue && self.force {
             Evidence::Forced
         } else {
+            // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
+            let is_declared_dead = self.is_requested && !matches!(self.trigger, Some(Trigger::Departed { .. }));
+            let is_stuck = view.now >= self.started + DEFERRAL_TIMEOUT
+                && prepare
+                    .missing()
+                    .iter()
+                    .any(|node| !view.peers.is_reachable(*node) && !view.peers.is_removed(*node));
+            let may_defer = !view.is_strict() && !view.peers.is_alive(peer) && !view.peers.is_removed(peer);
+            if is_declared_dead && is_stuck && may_defer && (has_quorum || has_majority(view, prepare)) {
+                store_removal(view, peer, prepare.ballot().round, out);
+            }
             return Progress::Waiting;
         };
         // Cleaning up after an earlier removal must not remove a later incarnation.
@@ -250,12 +280,7 @@ impl PendingRemoval {
             return self.reply(&Err(RemovalError::CameBack(peer)), out);
         }
         *history.acquisitions.entry(peer).or_default() += 1;
-        let stored = &view.snapshot.removals;
-        if stored.len() >= MAX_REMOVALS {
-            let evicted = stored.iter().find(|(other, removal)| removal.settled && !view.ring.is_owner(**other));
-            out.changes.extend(evicted.map(|(other, _)| Change::DropRemoval(*other)));
-        }
-        out.changes.push(Change::PutRemoval(peer, RemovalRecord { round: prepare.ballot().round, settled: false }));
+        store_removal(view, peer, prepare.ballot().round, out);
         self.stage = Stage::Write(WritePhase::new(view, peer, prepare, evidence));
         Progress::Waiting
     }
@@ -296,6 +321,9 @@ impl PendingRemoval {
     pub(super) fn expire(&mut self, view: &View<'_>, out: &mut Decision) -> bool {
         for (token, _) in self.requests.extract_if(.., |(_, deadline)| *deadline <= view.now) {
             let error = match &self.stage {
+                Stage::Prepare(_) if !view.is_strict() && view.peers.is_removed_here(self.peer) => {
+                    RemovalError::Unfinished(self.peer)
+                }
                 Stage::Prepare(prepare) => {
                     let missing = list_peers(prepare.missing()).unwrap_or_else(|| "other peers".to_owned());
                     RemovalError::Unwitnessed { peer: self.peer, missing }
@@ -305,8 +333,9 @@ impl PendingRemoval {
             };
             out.effects.push(Effect::Removed { token, outcome: Err(error) });
         }
+        let is_automatic = self.trigger.is_some() && view.now < self.started + AUTOMATIC_TIMEOUT;
         // A request declares the peer dead only at that time, so the removal lapses unless it is already writing.
-        !self.is_requested || !self.requests.is_empty() || self.write().is_some()
+        !self.is_requested || !self.requests.is_empty() || is_automatic || self.write().is_some()
     }
 
     pub(super) fn transmit(&mut self, view: &View<'_>, out: &mut Decision) {
@@ -337,18 +366,11 @@ fn shows_return(view: &View<'_>, peer: PeerId, ballot: Ballot) -> bool {
     ballot.writer == peer && !view.peers.predates_removal(peer, ballot)
 }
 
-/// Whether the promises cover every committed write. A peer without known witnesses is assumed to own nothing only
-/// after all nodes have been queried.
-fn witnesses_suffice(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, is_overdue: bool) -> bool {
-    let seems_empty = view.peers.get(peer).is_some_and(|member| member.ranges.is_some()) && !view.ring.is_owner(peer);
-    let owns_nothing = is_overdue && seems_empty && prepare.is_promised_by(&view.all_nodes_except(peer));
-    prepare.has_quorum(view.peers.removed()) && (prepare.has_witnesses() || owns_nothing)
-}
-
-/// Whether the peer's recovery would reveal the removal. Otherwise it could return in another partition, alone or with
-/// its witnesses, and lease reclaimed addresses.
-fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
-    // The record may be the only remaining trace of the peer's blocks.
-    let owns_blocks = prepare.latest().is_some_and(|record| !record.owned.is_empty()) || view.ring.is_owner(peer);
-    prepare.has_reliable_witness() || view.peers.is_removed(peer) || !owns_blocks
+fn store_removal(view: &View<'_>, peer: PeerId, round: u32, out: &mut Decision) {
+    let stored = &view.snapshot.removals;
+    if stored.len() >= MAX_REMOVALS {
+        let evicted = stored.iter().find(|(other, removal)| removal.settled && !view.ring.is_owner(**other));
+        out.changes.extend(evicted.map(|(other, _)| Change::DropRemoval(*other)));
+    }
+    out.changes.push(Change::PutRemoval(peer, RemovalRecord { round, settled: false }));
 }

@@ -46,7 +46,8 @@ fn published_blocks(view: &View<'_>, peer: PeerId, has_quorum: bool) -> Vec<Bloc
         published.map(|(prefix, Order { epoch, version, .. })| Block { prefix, epoch, version }).collect();
     // A peer that created the ring but never committed it has transferred nothing. If other owners exist nevertheless,
     // the witness's disk is stale.
-    let owns_all = has_quorum && view.shares_range(peer) && view.ring.owners().iter().all(|owner| *owner == peer);
+    let owns_all =
+        has_quorum && view.published_same_range(peer) && view.ring.owners().iter().all(|owner| *owner == peer);
     let latest = blocks.iter().max_by_key(|block| (block.epoch, block.version)).filter(|_| owns_all);
     latest.map(|block| vec![Block { prefix: view.config.range4, ..*block }]).unwrap_or(blocks)
 }

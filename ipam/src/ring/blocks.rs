@@ -46,6 +46,9 @@ pub(crate) fn superseding_entry(
 
 /// Raises the version of a pristine ring, which shows peers that it is in use.
 pub(crate) fn mark_used(view: &View<'_>, out: &mut Decision) {
+    if !view.snapshot.is_pristine() {
+        return;
+    }
     for (prefix, held) in &view.snapshot.parts {
         let part = RingPart { version: next_version(view, held.part.version), ..held.part.clone() };
         out.put_block(*prefix, part, held.holding.clone());
@@ -73,7 +76,8 @@ pub(crate) fn yield_superseded(view: &View<'_>, out: &mut Decision) {
     for (prefix, held) in view.snapshot.owned_blocks() {
         let mut lost = view.ring.remote().ring().within(prefix);
         lost.retain(|(_, order)| *order > held.order() && order.peer != view.me);
-        if lost.is_empty() {
+        // Without a write of the record, the pieces of an uncommitted block would be published.
+        if lost.is_empty() || (!view.may_write && view.snapshot.is_uncommitted(prefix)) {
             continue;
         }
         warn!(%prefix, pieces = lost.len(), "giving up addresses that a peer now owns");

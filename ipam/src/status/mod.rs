@@ -79,7 +79,11 @@ impl<'a> Diagnostics<'a> {
                 .to_owned();
         }
         let mismatch = range_mismatch_reason(view).filter(|_| is_join_blocked(view));
-        mismatch.or_else(|| self.recovery.reason(view)).unwrap_or_else(|| self.bootstrap.reason(view))
+        let is_exhausted = self.recovery.may_lease(view) && view.space.free4().free() == 0;
+        let shortage = if is_exhausted { "no address is free, and " } else { "" };
+        mismatch
+            .or_else(|| Some(format!("{shortage}{}", self.recovery.reason(view)?)))
+            .unwrap_or_else(|| self.bootstrap.reason(view))
     }
 
     /// The error for a lease request that cannot wait any longer.
@@ -126,6 +130,9 @@ impl<'a> Diagnostics<'a> {
         }
         if !view.ring.exists() && view.config.seeds_alone() {
             return (StatusState::Seeding, self.not_ready_reason(view));
+        }
+        if !view.confirmed && self.recovery.may_lease(view) && !view.draining && view.space.free4().free() > 0 {
+            return (StatusState::Ready, format!("warning: {}", self.not_ready_reason(view)));
         }
         if !view.ring.exists() || !view.confirmed {
             return (StatusState::Waiting, self.not_ready_reason(view));

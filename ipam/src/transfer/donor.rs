@@ -105,6 +105,11 @@ fn grant(
         return Err(Denial::NotReady);
     }
     let block = block_for_request(view, wanted).ok_or(Denial::NoSpace)?;
+    // A joiner without a ring asks blindly. Once gossip arrives, it can find an owner with a full-sized block.
+    let owns_little = view.ring.owned() < size(view.config.range4) / 2;
+    if ring.is_none() && 32 - block.prefix.prefix_len() < wanted.want_log2 && owns_little {
+        return Err(Denial::NotReady);
+    }
     donate(view, (peer, round.unwrap_or(0)), request, block, out);
     Ok(())
 }

@@ -33,21 +33,20 @@ pub(super) fn block_for_request(view: &View<'_>, request: &BlockRequest) -> Opti
 
 /// The largest free block, including pools. Fragments below the minimum size stay until the leases beside them end.
 pub(super) fn largest_free_block(view: &View<'_>) -> Option<FreeBlock> {
-    largest(&free_blocks(view, Scope::ALL, Usage::Freed))
+    largest(&free_blocks(view, Scope::ALL, Usage::Reclaimed))
 }
 
-/// A block outside pools. Reclaimed addresses are used if fresh ones are too few, and recently freed ones last.
+/// A block outside pools. Fresh addresses are used first, and reclaimed ones last.
 fn common_block(view: &View<'_>, wanted_len: u8) -> Option<FreeBlock> {
     let pick = |usage| split(view, &free_blocks(view, Scope::Common, usage), wanted_len);
-    let fresh = pick(Usage::Fresh).filter(|block| block.prefix.prefix_len() <= wanted_len);
-    fresh.or_else(|| pick(Usage::Reclaimed)).or_else(|| pick(Usage::Freed))
+    Usage::ALL.into_iter().find_map(pick)
 }
 
 /// A block that is too small to split, for an urgent request.
 fn last_block(view: &View<'_>) -> Option<FreeBlock> {
     // A lone network or broadcast address cannot be leased and would circulate forever.
     let is_usable = |block: &FreeBlock| size(block.prefix) > 1 || !view.config.is_reserved(block.prefix.network());
-    free_blocks(view, Scope::Common, Usage::Freed).into_iter().find(is_usable)
+    free_blocks(view, Scope::Common, Usage::Reclaimed).into_iter().find(is_usable)
 }
 
 /// A block for a pool or claim, even the last one. A prefix below the minimum size stands for the block around it.
@@ -57,7 +56,7 @@ fn block_within(view: &View<'_>, within: Ipv4Net, wanted_len: u8) -> Option<Free
         let blocks = free_blocks(view, Scope::Between(first, last), usage);
         split(view, &blocks, wanted_len).or_else(|| largest(&blocks))
     };
-    pick(Usage::Reclaimed).or_else(|| pick(Usage::Freed))
+    Usage::ALL.into_iter().find_map(pick)
 }
 
 fn largest(blocks: &[FreeBlock]) -> Option<FreeBlock> {

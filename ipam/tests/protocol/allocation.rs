@@ -11,7 +11,7 @@ use meshwork_wire::{Incarnation, Version};
 use crate::lossless::LosslessMesh;
 
 #[test]
-fn reclaimed_addresses_are_leased_after_fresh_and_before_freed_ones() {
+fn reclaimed_addresses_are_leased_last_and_from_the_top() {
     let mut node = LosslessMesh::new("10.0.0.0/24", 1);
     let version = Version { incarnation: Incarnation(1), counter: 1 };
     let (me, ring) = (node.id(0), [7; 16]);
@@ -25,7 +25,7 @@ fn reclaimed_addresses_are_leased_after_fresh_and_before_freed_ones() {
     assert_eq!(fresh, [8, 9, 10].map(|last| Ipv4Addr::new(10, 0, 0, last)));
     node.release(0, "a");
     let rest: Vec<u8> = (0..5).map(|number| lease(&mut node, &number.to_string()).octets()[3]).collect();
-    assert_eq!(rest, [11, 1, 2, 3, 8]);
+    assert_eq!(rest, [11, 8, 3, 2, 1]);
 }
 
 fn pools(mesh: &mut LosslessMesh, range: &str, pools: &[(&str, &str)]) {

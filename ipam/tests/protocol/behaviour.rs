@@ -14,6 +14,7 @@ use meshwork_wire::record::{DeedRecord, Ranges, RingPart};
 use meshwork_wire::{Incarnation, MemberState, PeerId, Version};
 
 use crate::mesh::World;
+use crate::mesh::random::schedules;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -248,8 +249,14 @@ fn a_range_that_contradicts_the_disk_is_refused() {
 
 #[test]
 fn a_joiner_has_space_before_its_first_pod() {
-    // With this seed, the joiners receive blocks only from the creator, not from each other.
-    let mut world = World::new(2, "10.32.0.0/12", &[Init::Auto { has_peers: false }, Init::Join, Init::Join], None);
+    let mut world = joiners_get_space(0);
+    world.converge();
+    world.assert_invariants();
+    (1..schedules()).for_each(|seed| drop(joiners_get_space(seed)));
+}
+
+fn joiners_get_space(seed: u64) -> World {
+    let mut world = World::new(seed, "10.32.0.0/12", &[Init::Auto { has_peers: false }, Init::Join, Init::Join], None);
     world.advance(Duration::from_secs(5));
     for _ in 0..5 {
         world.exchange();
@@ -257,10 +264,9 @@ fn a_joiner_has_space_before_its_first_pod() {
     }
     for node in 1..3 {
         let status = world.nodes[node].ipam.as_ref().unwrap().status();
-        assert_eq!((status.state, status.owned), (StatusState::Ready, 1024), "{status:?}");
+        assert_eq!((status.state, status.owned), (StatusState::Ready, 1024), "seed {seed}: {status:?}");
     }
-    world.converge();
-    world.assert_invariants();
+    world
 }
 
 #[test]

@@ -4,6 +4,7 @@
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 mod allocation;
+mod availability;
 mod behaviour;
 mod bootstrap;
 mod drain;

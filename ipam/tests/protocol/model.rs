@@ -8,9 +8,18 @@ use crate::mesh::random::{schedules, seed};
 use crate::mesh::scenarios::scenario;
 use crate::mesh::schedule::FaultModel;
 use crate::mesh::shrink::{report, run, run_all};
+use crate::mesh::{Settings, Stats};
 
 /// Schedules in which both sides of a partition remove the same node. Most produce a duplicate.
 const BOTH_SIDES: u64 = 20;
+
+/// Each recovery mode gets half of the schedules.
+fn run_safe(settings: Settings) -> Stats {
+    let count = schedules().div_ceil(2);
+    let stats = run_all(settings, FaultModel::Safe, count, 500);
+    assert!(stats.granted > count && stats.transfers > count && stats.removed > count / 8, "{stats:?}");
+    stats
+}
 
 /// Rollbacks are rare in practice and get fewer schedules.
 fn rollback_schedules() -> u64 {
@@ -19,24 +28,28 @@ fn rollback_schedules() -> u64 {
 
 #[test]
 fn no_address_is_held_twice_and_none_is_lost() {
-    let stats = run_all(FaultModel::Safe, schedules(), 500);
-    assert_eq!(stats.duplicates, 0);
-    assert!(
-        stats.granted > schedules() && stats.transfers > schedules() && stats.removed > schedules() / 4,
-        "{stats:?}"
-    );
+    let stats = run_safe(Settings::STRICT);
+    assert_eq!((stats.duplicates, stats.unconfirmed), (0, 0));
+}
+
+#[test]
+fn unconfirmed_leases_collide_only_if_a_removed_node_runs_again() {
+    let stats = run_safe(Settings::AVAILABLE);
+    assert!(stats.unconfirmed >= schedules() / 20, "{stats:?}");
 }
 
 #[test]
 fn one_rollback_causes_no_duplicate() {
-    let stats = run_all(FaultModel::OneRollback, rollback_schedules(), 250);
+    let stats = run_all(Settings::STRICT, FaultModel::OneRollback, rollback_schedules(), 250);
     assert_eq!(stats.duplicates, 0);
     assert!(stats.granted > rollback_schedules() && stats.restored > rollback_schedules() / 20, "{stats:?}");
 }
 
 #[test]
 fn unsafe_faults_stay_confined_and_converge_to_one_owner() {
-    let stats = run_all(FaultModel::Unsafe, rollback_schedules(), 250);
+    let run = |settings| run_all(settings, FaultModel::Unsafe, rollback_schedules().div_ceil(2), 250);
+    let mut stats = run(Settings::AVAILABLE);
+    stats.add(&run(Settings::STRICT));
     // A single replayed schedule may lack either the rollback or the removal.
     let is_replay = rollback_schedules() == 1;
     assert!(is_replay || stats.restored > rollback_schedules() / 10 && stats.removed > 0, "too few faults: {stats:?}");

@@ -103,6 +103,7 @@ fn the_published_blocks_of_an_uncommitted_ring_are_reclaimed() {
 
     remove(&mut world, 1, 0, false);
     let owned = world.ipam(1).parts_of(world.id(1));
+    assert_eq!(world.ipam(1).status().owned, 256, "including the block of its uncommitted transfer");
     assert!(published.iter().all(|block| owned.iter().any(|own| own.contains(block))), "{owned:?}");
     world.check_liveness();
     world.assert_invariants();

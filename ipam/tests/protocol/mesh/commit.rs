@@ -1,6 +1,6 @@
 //! The daemon's decide, commit, apply and perform loop, with injected failures.
 
-use meshwork_ipam::{BlockState, Change, Decision, Effect, Input, Ipam};
+use meshwork_ipam::{BlockState, Change, Decision, Effect, Input, Ipam, Lease};
 
 use super::{Bug, Envelope, World, trace};
 
@@ -117,6 +117,14 @@ impl World {
         for change in changes {
             self.commits += 1;
             self.note(|| format!("node {node} records {}", trace::change(change)));
+            if let Change::PutRemoval(peer, _) = change
+                && let Some(peer) = self.index(*peer).filter(|_| !self.settings.is_strict())
+            {
+                (self.nodes[peer].may_be_removed, self.nodes[peer].is_removed) = (true, true);
+                if !self.nodes[peer].is_off {
+                    self.taint(peer);
+                }
+            }
             if let Change::PutPart { prefix, held } = change {
                 if held.holding == BlockState::Owned {
                     self.nodes[node].former.insert(*prefix);
@@ -134,6 +142,12 @@ impl World {
     pub fn catch_up(&mut self, node: usize, incarnation: u64, former: Input) {
         let Some(decision) = self.decide(node, former) else { return };
         self.commit(node, &decision.changes);
+        // Pods that an earlier incarnation started from the rolled-back disk lose to the restored leases.
+        for change in decision.changes.iter().filter(|_| !self.settings.is_strict()) {
+            if let Change::DropLease(name) | Change::PutLease(Lease { name, .. }) = change {
+                self.pods.end(&(node, name.clone()));
+            }
+        }
         self.nodes[node].incarnation = self.nodes[node].incarnation.max(incarnation);
         self.perform_all(node, decision.effects);
     }

@@ -128,7 +128,10 @@ impl World {
             let before = self.nodes[node].seen.get(&other).copied();
             let Some(seen) = self.liveness(is_linked, is_known, before) else { continue };
             is_stale |= before.is_none_or(|before| before.state != seen.state);
-            if !is_linked {
+            if is_linked {
+                let peer = self.id(other);
+                self.nodes[node].roster.insert(peer);
+            } else {
                 self.nodes[node].synced.remove(&other);
             }
             self.nodes[node].seen.insert(other, seen);

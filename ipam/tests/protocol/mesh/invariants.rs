@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use meshwork_ipam::{Ipam, Lease};
+use meshwork_ipam::{Ipam, Lease, RECOVERY_TIMEOUT};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::RingPart;
 
@@ -112,6 +112,25 @@ impl World {
         }
         if let Some(address) = foreign.iter().find(|address| !self.is_tainted(**address)).copied() {
             self.fail(|| format!("{address} was taken from node {node} without an unsafe fault"));
+        }
+    }
+
+    /// While partitions and outages persist, every running node can lease its free addresses. Only strict recovery, a
+    /// removal or a rollback may keep an unconfirmed node waiting.
+    pub fn check_local_liveness(&mut self) {
+        self.crashes = false;
+        self.advance(RECOVERY_TIMEOUT + Duration::from_secs(1));
+        for node in 0..self.nodes.len() {
+            let this = &self.nodes[node];
+            if !this.is_running() || this.leaves {
+                continue;
+            }
+            let may_wait = !self.ipam(node).is_proven() && (self.settings.is_strict() || this.is_tainted);
+            let (status, granted) = (self.ipam(node).status(), self.stats.granted);
+            self.lease(node, "local", Duration::from_secs(1));
+            if status.free > 0 && !may_wait && self.stats.granted == granted {
+                self.fail(|| format!("node {node} does not lease its free addresses: {status:?}"));
+            }
         }
     }
 

@@ -22,7 +22,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use meshwork_ipam::{Init, Ipam, Message};
+use meshwork_ipam::{Init, Ipam, Message, RecoveryMode};
 use meshwork_wire::PeerId;
 
 use bugs::Bug;
@@ -60,10 +60,30 @@ pub struct Stats {
     pub restored: u64,
     /// Addresses that two pods held at once.
     pub duplicates: u64,
+    /// Leases that were granted before recovery completed.
+    pub unconfirmed: u64,
     pub refused: BTreeMap<String, u64>,
 }
 
+/// The settings of all nodes.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    pub mode: RecoveryMode,
+    pub remove_dead_after: Option<Duration>,
+}
+
+impl Settings {
+    pub const STRICT: Self = Self { mode: RecoveryMode::Strict, remove_dead_after: None };
+    pub const AVAILABLE: Self = Self { mode: RecoveryMode::Available, remove_dead_after: None };
+
+    pub fn is_strict(self) -> bool {
+        self.mode == RecoveryMode::Strict
+    }
+}
+
 pub struct World {
+    /// Applies to each process that starts from now on.
+    pub settings: Settings,
     pub random: Rng,
     pub now: Instant,
     pub nodes: Vec<Node>,
@@ -90,15 +110,23 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, range: &str, inits: &[Init], bug: Option<Bug>) -> Self {
-        Self::begin(seed, range, inits, bug, false)
+        Self::begin(seed, range, inits, Settings::STRICT, bug, false)
     }
 
-    /// Like [`Self::new`], optionally with a trace.
-    pub fn begin(seed: u64, range: &str, inits: &[Init], bug: Option<Bug>, is_traced: bool) -> Self {
+    /// Like [`Self::new`], with any settings and optionally a trace.
+    pub fn begin(
+        seed: u64,
+        range: &str,
+        inits: &[Init],
+        settings: Settings,
+        bug: Option<Bug>,
+        is_traced: bool,
+    ) -> Self {
         let now = Instant::now();
         let nodes: Vec<Node> = inits.iter().enumerate().map(|(index, init)| Node::new(index, *init)).collect();
         let peers = nodes.iter().map(|node| node.id).collect();
         let mut world = Self {
+            settings,
             random: Rng::with_seed(seed),
             now,
             nodes,
@@ -119,6 +147,14 @@ impl World {
         };
         (0..world.nodes.len()).for_each(|node| world.start(node));
         world
+    }
+
+    /// Starts a new machine that joins the mesh.
+    pub fn join(&mut self) -> usize {
+        let node = self.nodes.len();
+        self.nodes.push(Node::new(node, Init::Join));
+        self.start(node);
+        node
     }
 
     pub fn id(&self, node: usize) -> PeerId {

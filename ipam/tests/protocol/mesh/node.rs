@@ -66,6 +66,8 @@ pub struct Node {
     pub disk: Snapshot,
     pub incarnation: u64,
     pub backup: Option<Disk>,
+    /// The peers that the daemon has stored.
+    pub roster: BTreeSet<PeerId>,
     /// Counts boots; nothing runs while the machine is off.
     pub boot: u8,
     pub is_off: bool,
@@ -85,6 +87,8 @@ pub struct Node {
     pub former: BTreeSet<Ipv4Net>,
     /// Whether a removal of it may have succeeded.
     pub may_be_removed: bool,
+    /// Whether it was removed since it last ran.
+    pub is_removed: bool,
     /// Whether it suffered an unsafe rollback or removal.
     pub is_tainted: bool,
 
@@ -118,6 +122,7 @@ impl Node {
             disk: Snapshot::default(),
             incarnation: 0,
             backup: None,
+            roster: BTreeSet::new(),
             boot: 1,
             is_off: false,
             is_destroyed: false,
@@ -129,6 +134,7 @@ impl Node {
             forced: BTreeSet::new(),
             former: BTreeSet::new(),
             may_be_removed: false,
+            is_removed: false,
             is_tainted: false,
             ipam: None,
             frozen: None,

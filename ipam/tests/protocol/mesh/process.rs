@@ -21,6 +21,9 @@ impl World {
             return;
         }
         let resumed = self.resumes(node);
+        if !self.settings.is_strict() && std::mem::take(&mut self.nodes[node].is_removed) {
+            self.taint(node);
+        }
         let this = &mut self.nodes[node];
         this.trusts_old_disk = false;
         this.boot += u8::from(std::mem::take(&mut this.is_off));
@@ -37,7 +40,12 @@ impl World {
         self.processes += 1;
         self.note(|| format!("node {node} starts incarnation {incarnation}, resumed: {resumed}"));
         match Ipam::restore(config, self.nodes[node].disk.clone(), self.now) {
-            Ok(ipam) => self.nodes[node].ipam = Some(ipam),
+            Ok(mut ipam) => {
+                ipam.set_recovery_mode(self.settings.mode);
+                ipam.remember_peers(self.nodes[node].roster.iter().copied());
+                self.settings.remove_dead_after.into_iter().for_each(|timeout| ipam.remove_dead_after(timeout));
+                self.nodes[node].ipam = Some(ipam);
+            }
             Err(error) => return self.fail(|| format!("node {node} cannot start: {error}")),
         }
         let own = Published { stamp: (incarnation, 1), process: self.processes, ..Published::default() };
@@ -68,7 +76,7 @@ impl World {
     pub fn end(&mut self, node: usize, is_known: bool) {
         let this = &mut self.nodes[node];
         if let Some(ipam) = &this.ipam {
-            let is_known = is_known && ipam.is_proven();
+            let is_known = is_known && ipam.is_resumable();
             this.ended = Some(Ended { at: this.frozen.unwrap_or(self.now), is_known });
             this.forget();
         }
@@ -117,13 +125,14 @@ impl World {
         self.power_off(node);
         self.stats.restored += 1;
         self.note(|| format!("the disk of node {node} is rolled back to incarnation {}", backup.incarnation));
-        if kind == FaultModel::Unsafe {
+        let is_unsafe = kind == FaultModel::Unsafe || !self.settings.is_strict();
+        if is_unsafe {
             self.taint(node);
         }
         (self.nodes[node].disk, self.nodes[node].incarnation) = (backup.records, backup.incarnation);
         self.nodes[node].ended = None;
         (self.nodes[node].is_rolled_back, self.nodes[node].trusts_old_disk) = (true, true);
-        if kind == FaultModel::Unsafe {
+        if is_unsafe {
             self.taint(node);
         }
     }

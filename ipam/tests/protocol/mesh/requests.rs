@@ -108,6 +108,7 @@ impl World {
         let addresses = &lease.pod.addresses;
         self.note(|| format!("node {node} grants {addresses:?} to {}", lease.name.sandbox));
         self.stats.granted += 1;
+        self.stats.unconfirmed += u64::from(!self.ipam(node).is_proven());
         let Some(Request::Lease(name, namespace)) = request else { return };
         let pod = (node, name);
         let before = self.pods.get(&pod).map(|running| running.addresses.clone());

@@ -2,10 +2,10 @@
 
 use meshwork_ipam::Init;
 
-use super::Rng;
 use super::bugs::Bug;
 use super::node::identity;
 use super::schedule::{Action, FaultModel, Schedule, Step};
+use super::{Rng, Settings};
 
 struct Scenario {
     random: Rng,
@@ -86,6 +86,7 @@ pub fn scenario(bug: Bug, seed: u64) -> Schedule {
     }
     let inits = (0..count).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
     Schedule {
+        settings: Settings::STRICT,
         kind,
         seed,
         range: "10.9.0.0/25",

@@ -4,9 +4,10 @@ use std::fmt;
 
 use meshwork_ipam::Init;
 
-use super::{Bug, Rng, Stats, World};
+use super::{Bug, Rng, Settings, Stats, World};
 
-/// The faults that a schedule may contain.
+/// The faults that a schedule may contain. Unless recovery is strict, each also allows duplicates in the blocks of a
+/// node that was rolled back or that runs after its removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultModel {
     /// No rollbacks, and only stopped machines are removed. Duplicates are forbidden.
@@ -74,6 +75,7 @@ pub struct Step {
 
 #[derive(Debug, Clone)]
 pub struct Schedule {
+    pub settings: Settings,
     pub kind: FaultModel,
     pub seed: u64,
     pub range: &'static str,
@@ -114,12 +116,12 @@ impl Schedule {
             all.insert(place, action);
         }
         let steps = all.into_iter().map(|action| Step { action, seed: random.u64(..) }).collect();
-        Self { kind, seed, range, inits, loss, crashes, destroyed, steps }
+        Self { settings: Settings::STRICT, kind, seed, range, inits, loss, crashes, destroyed, steps }
     }
 
     /// Runs all steps, lets the mesh converge and checks the invariants.
     pub fn run(&self, bug: Option<Bug>, is_traced: bool) -> Result<Stats, Failure> {
-        let mut world = World::begin(self.seed, self.range, &self.inits, bug, is_traced);
+        let mut world = World::begin(self.seed, self.range, &self.inits, self.settings, bug, is_traced);
         (world.loss, world.crashes) = (self.loss, self.crashes);
         for step in &self.steps {
             world.random = Rng::with_seed(step.seed);
@@ -129,6 +131,7 @@ impl Schedule {
             }
         }
         self.destroyed.iter().for_each(|node| world.destroy(*node));
+        world.check_local_liveness();
         world.converge();
         if world.fault().is_none() {
             world.check_invariants();

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::random::seed;
 use super::schedule::{Failure, FaultModel, Schedule};
-use super::{Bug, Stats};
+use super::{Bug, Settings, Stats};
 
 /// Limit on runs while shrinking.
 const ATTEMPTS: usize = 2000;
@@ -57,12 +57,12 @@ pub fn shrink(mut schedule: Schedule, bug: Option<Bug>, what: &str) -> Schedule 
 }
 
 /// Runs `count` schedules and reports the first failure.
-pub fn run_all(kind: FaultModel, count: u64, length: usize) -> Stats {
+pub fn run_all(settings: Settings, kind: FaultModel, count: u64, length: usize) -> Stats {
     let seed = seed();
     let mut sum = Stats::default();
     for number in 0..count {
         let seed = seed.wrapping_add(number);
-        let schedule = Schedule::generate(kind, seed, length);
+        let schedule = Schedule { settings, ..Schedule::generate(kind, seed, length) };
         match run(&schedule, None, false) {
             Ok(stats) => sum.add(&stats),
             Err(failure) => report(schedule, &failure),
@@ -84,11 +84,12 @@ pub fn report(schedule: Schedule, failure: &Failure) -> ! {
 }
 
 impl Stats {
-    fn add(&mut self, other: &Self) {
+    pub fn add(&mut self, other: &Self) {
         self.granted += other.granted;
         self.transfers += other.transfers;
         self.removed += other.removed;
         self.left += other.left;
+        self.unconfirmed += other.unconfirmed;
         self.restored += other.restored;
         self.duplicates += other.duplicates;
         for (code, count) in &other.refused {

@@ -1,0 +1,109 @@
+//! Selects peers to remove without an operator: those that drained and stopped, and optionally those that stay dead.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use meshwork_wire::PeerId;
+
+use crate::ownership::majority::Voters;
+use crate::removal::DEAD_AFTER;
+use crate::view::View;
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a drained peer must be unreachable. It owns nothing, so it loses nothing if it was only restarting.
+const DEPARTURE_DELAY: Duration = Duration::from_secs(2);
+
+/// Extra delay per reachable node with a lower ID, so that removers rarely compete.
+const STAGGER: Duration = Duration::from_secs(3);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The cause of an automatic removal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trigger {
+    /// The peer drained in this round of its record, and stopped.
+    Departed { round: u32 },
+    /// The peer has been unreachable for the configured time.
+    Dead,
+}
+
+/// The periodic scan of unreachable peers. It runs only while there are candidates.
+#[derive(Debug, Default)]
+pub(crate) struct AutoRemoval {
+    timeout: Option<Duration>,
+    scan_at: Option<Instant>,
+    /// Since when this node has been confirmed and in a majority. Only that time counts against a peer, or the minority
+    /// would remove peers while a partition heals.
+    majority_since: Option<Instant>,
+    retry_at: BTreeMap<PeerId, Instant>,
+}
+
+impl AutoRemoval {
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(timeout.max(DEAD_AFTER));
+    }
+
+    pub(crate) fn on_members(&mut self, view: &View<'_>) {
+        if self.timeout.is_some() || !view.is_strict() {
+            self.scan_at.get_or_insert(view.now + SCAN_INTERVAL);
+        }
+    }
+
+    pub(crate) fn on_suspended(&mut self) {
+        self.majority_since = None;
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.scan_at
+    }
+
+    /// Returns the removals to start now.
+    pub(crate) fn scan(&mut self, view: &View<'_>) -> Vec<(PeerId, Trigger)> {
+        let mut due = Vec::new();
+        if self.scan_at.take_if(|at| view.now >= *at).is_none() {
+            return due;
+        }
+        let voters = Voters::new(view);
+        let in_majority = view.confirmed && voters.more_than_half(|node| view.peers.is_reachable(node));
+        self.majority_since = in_majority.then(|| self.majority_since.unwrap_or(view.now));
+        self.retry_at.retain(|_, at| view.now < *at);
+        let stagger = STAGGER * view.peers.alive().range(..view.me).count() as u32;
+        for (peer, absent) in voters.iter().filter_map(|peer| Some((peer, view.absent_since(peer)?))) {
+            let Some((trigger, delay)) = self.trigger(view, peer) else { continue };
+            self.scan_at = Some(view.now + SCAN_INTERVAL);
+            let since = match trigger {
+                Trigger::Departed { .. } => Some(absent),
+                Trigger::Dead => self.majority_since.map(|since| since.max(absent)),
+            };
+            let has_waited = since.is_some_and(|since| view.now.duration_since(since) >= delay.saturating_add(stagger));
+            if has_waited && view.confirmed && !view.draining && !self.retry_at.contains_key(&peer) {
+                self.retry_at.insert(peer, view.now + RETRY_INTERVAL);
+                due.push((peer, trigger));
+            }
+        }
+        due
+    }
+
+    /// Why and after what time an unreachable peer is to be removed, if at all.
+    fn trigger(&self, view: &View<'_>, peer: PeerId) -> Option<(Trigger, Duration)> {
+        if view.peers.is_removed(peer) || !is_in_range(view, peer) {
+            return None;
+        }
+        match view.peers.get(peer).filter(|member| member.deed.leaves && !view.ring.is_owner(peer)) {
+            Some(member) if !view.is_strict() => {
+                Some((Trigger::Departed { round: member.deed.round }, DEPARTURE_DELAY))
+            }
+            _ => Some((Trigger::Dead, self.timeout?)),
+        }
+    }
+}
+
+/// Whether a peer used this node's range. Clusters with other ranges reclaim their own blocks.
+fn is_in_range(view: &View<'_>, peer: PeerId) -> bool {
+    match (view.peers.get(peer).and_then(|member| member.ranges), view.snapshot.record_of(peer)) {
+        (Some(ranges), _) => ranges.v4 == view.config.range4,
+        (None, Some(record)) => Some(record.ring) == view.ring.id(),
+        (None, None) => view.peers.ranges().values().all(|ranges| ranges.v4 == view.config.range4),
+    }
+}

@@ -1,0 +1,48 @@
+//! What the promises for a peer's record allow its remover to do.
+
+use meshwork_wire::PeerId;
+
+use crate::ownership::majority::Voters;
+use crate::ownership::prepare::PreparePhase;
+use crate::removal::automatic::Trigger;
+use crate::view::View;
+
+/// Whether the promises cover every committed write. A peer without known witnesses is assumed to own nothing only
+/// after all nodes have been queried.
+pub(super) fn witnesses_suffice(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, is_overdue: bool) -> bool {
+    let seems_empty = view.peers.get(peer).is_some_and(|member| member.ranges.is_some()) && !view.ring.is_owner(peer);
+    let owns_nothing = is_overdue && seems_empty && prepare.is_promised_by(&view.all_nodes_except(peer));
+    // After a common reboot no copy is fresh, and the dead owner cannot refresh any.
+    let has_quorum = match is_overdue && !view.is_strict() {
+        true => prepare.has_stale_quorum(view.peers.removed()),
+        false => prepare.has_quorum(view.peers.removed()),
+    };
+    has_quorum && (prepare.has_witnesses() || owns_nothing)
+}
+
+/// Whether the peer's recovery would reveal the removal. Otherwise it could return in another partition, alone or with
+/// its witnesses, and lease reclaimed addresses.
+pub(super) fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+    // The record may be the only remaining trace of the peer's blocks.
+    let owns_blocks = prepare.latest().is_some_and(|record| !record.owned.is_empty()) || view.ring.is_owner(peer);
+    prepare.has_reliable_witness() || view.peers.is_removed(peer) || !owns_blocks
+}
+
+/// Whether the promises cover the writes that a majority committed in place of the witnesses.
+pub(super) fn covers_majority_writes(view: &View<'_>, prepare: &PreparePhase) -> bool {
+    view.is_strict() || Voters::new(view).at_least_half(|node| prepare.has_promise(node))
+}
+
+pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
+    Voters::new(view).more_than_half(|node| prepare.has_promise(node))
+}
+
+/// Whether the promises bear out the cause of an automatic removal, which came from gossip.
+pub(super) fn confirms(view: &View<'_>, prepare: &PreparePhase, trigger: Trigger) -> bool {
+    match trigger {
+        Trigger::Departed { round } => {
+            prepare.latest().is_none_or(|record| record.owned.is_empty() && record.ballot.round <= round)
+        }
+        Trigger::Dead => has_majority(view, prepare),
+    }
+}
