@@ -22,6 +22,10 @@ settings: {}
 # Log format of all containers: text (the default) or json.
 logFormat: ""
 
+# What a rebooted node does if its IPAM witnesses are unreachable: available (the default) starts pods after 10 s, and strict
+# waits, which also prevents duplicate addresses after a disk rollback or the return of a removed node.
+ipamRecovery: ""
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 

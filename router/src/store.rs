@@ -1,4 +1,4 @@
-//! Persistent state other than addresses: dial targets, static DNS records, service exports, revocations and switches.
+//! Persistent state other than addresses: peers, dial targets, static DNS records, service exports, revocations and switches.
 //!
 //! Writes run on the database thread, which the allocator owns, so the event loop never waits for the disk.
 
@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
-use meshwork_state::{ExportedService, NodeState, StateError, Switch};
+use meshwork_state::{ExportedService, KnownPeer, NodeState, StateError, Switch};
+use meshwork_wire::PeerId;
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
 use tokio::sync::oneshot;
@@ -28,6 +29,7 @@ pub enum StoreError {
 /// What the database held at startup.
 pub(crate) struct Restored {
     pub(crate) targets: Vec<String>,
+    pub(crate) peers: BTreeMap<PeerId, KnownPeer>,
     pub(crate) dns_records: BTreeMap<String, Vec<NameRecord>>,
     pub(crate) exports: BTreeMap<String, Vec<ExportedService>>,
     pub(crate) revocations: BTreeMap<String, RevocationRecord>,
@@ -44,6 +46,7 @@ impl Restored {
         let controller = state.is_on(Switch::PolicyController);
         Self {
             targets: logged("the saved targets", state.targets()).unwrap_or_default(),
+            peers: logged("the saved peers", state.peers()).unwrap_or_default(),
             dns_records: logged("the static DNS records", state.names()).unwrap_or_default(),
             exports: logged("the service exports", state.offers()).unwrap_or_default(),
             revocations: logged("the revoked clusters; peers will resend them", state.cut_offs()).unwrap_or_default(),
@@ -60,6 +63,8 @@ pub(crate) enum Update {
         target: String,
         keep: bool,
     },
+    /// Replaces or deletes known peers.
+    Peers(Vec<(PeerId, Option<KnownPeer>)>),
     /// Replaces the static records of a name.
     DnsRecords(String, Vec<NameRecord>),
     /// Replaces the exports of a source.
@@ -79,6 +84,7 @@ impl Update {
                 targets.sort();
                 state.set_targets(&targets)
             }
+            Self::Peers(peers) => state.update_peers(&peers),
             Self::DnsRecords(name, records) => state.set_name(&name, &records),
             Self::Exports(source, exports) => state.set_offer(&source, &exports),
             Self::Revocation(cluster, record) => state.set_cut_off(&cluster, &record),
@@ -87,6 +93,7 @@ impl Update {
     }
 }
 
+pub(crate) type WriteResult = oneshot::Receiver<Result<(), StoreError>>;
 pub(crate) type WriteReply = oneshot::Sender<Result<(), StoreError>>;
 
 /// Queues an update for the database thread. Returns false if it was not accepted.
@@ -106,6 +113,13 @@ impl Store {
 
     pub(crate) fn restored(&self) -> &Restored {
         &self.restored
+    }
+
+    /// Queues an update and returns the channel for its result, which is closed if the queue is full.
+    pub(crate) fn enqueue(&self, update: Update) -> WriteResult {
+        let (reply, result) = oneshot::channel();
+        (self.submit)(update, reply);
+        result
     }
 
     /// Returns once the update is durable.

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::StateError;
 use crate::node::Revision;
+use crate::peer::KnownPeer;
 
 /// Format of the tables that this build writes and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
@@ -49,6 +50,9 @@ const REVOCATIONS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("cut-
 
 /// This node's Service exports, by source. Absent in older databases.
 const EXPORTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("offers");
+
+/// Peers' names and endpoints, by peer id. Absent in older databases.
+const PEERS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("peers");
 
 /// An exported Service.
 pub type ExportedService = (ServiceKey, ServiceRecord);
@@ -227,6 +231,24 @@ pub(crate) fn targets(database: &Database) -> Result<Vec<String>, Fault> {
     let table = transaction.open_table(TARGETS)?;
     let rows = table.iter()?.map(|row| Ok(row?.1.value().to_owned()));
     rows.collect()
+}
+
+/// Reads the known peers.
+pub(crate) fn peers(database: &Database) -> Result<BTreeMap<PeerId, KnownPeer>, Fault> {
+    let rows = optional_rows(&database.begin_read()?, PEERS)?;
+    rows.iter().map(|(key, value)| Ok((peer_id(key)?, decode(value)?))).collect()
+}
+
+/// Replaces or deletes known peers.
+pub(crate) fn put_peers(transaction: &WriteTransaction, peers: &[(PeerId, Option<KnownPeer>)]) -> Result<(), Fault> {
+    let mut table = transaction.open_table(PEERS)?;
+    for (id, peer) in peers {
+        match peer {
+            Some(peer) => table.insert(&id.0[..], &encode(peer)[..])?,
+            None => table.remove(&id.0[..])?,
+        };
+    }
+    Ok(())
 }
 
 /// Reads the static DNS records.

@@ -12,6 +12,7 @@ mod database;
 mod error;
 mod file;
 mod node;
+mod peer;
 mod secret;
 mod storage;
 
@@ -19,4 +20,5 @@ pub use compat::*;
 pub use database::{ExportedService, Switch};
 pub use error::{SecretFileError, StateError};
 pub use node::{NodeState, Revision};
+pub use peer::KnownPeer;
 pub use secret::{LoadedSecrets, SecretWarning, create_secret, load_secret_files};

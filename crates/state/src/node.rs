@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use meshwork_identity::Identity;
 use meshwork_ipam::{Change, Snapshot};
-use meshwork_wire::Incarnation;
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
+use meshwork_wire::{Incarnation, PeerId};
 use redb::{Database, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use tracing::info;
@@ -24,6 +24,7 @@ use zeroize::Zeroizing;
 
 use crate::database::{self, ExportedService, Fault, Switch, in_use_error};
 use crate::error::StateError;
+use crate::peer::KnownPeer;
 use crate::{file, storage};
 
 const IDENTITY: &str = "identity";
@@ -189,6 +190,22 @@ impl NodeState {
     /// The write failed.
     pub fn set_targets(&self, targets: &[String]) -> Result<(), StateError> {
         self.write(|transaction| database::put_targets(transaction, targets))
+    }
+
+    /// The stored names and endpoints of peers.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub fn peers(&self) -> Result<BTreeMap<PeerId, KnownPeer>, StateError> {
+        self.read(database::peers)
+    }
+
+    /// Stores these peers in one transaction, and deletes those that are `None`.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn update_peers(&self, peers: &[(PeerId, Option<KnownPeer>)]) -> Result<(), StateError> {
+        self.write(|transaction| database::put_peers(transaction, peers))
     }
 
     /// The static DNS records added on this node.
@@ -450,6 +467,19 @@ mod tests {
         assert_eq!((lender.revision(), lender.targets().unwrap()), (left, vec!["known".to_owned()]));
         lender.set_targets(&["more".into()]).unwrap();
         assert!(matches!(open(3), Err(StateError::InUse { .. })));
+    }
+
+    #[test]
+    fn known_peers_survive_a_restart_until_they_are_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || NodeState::open(directory.path(), &mut |bytes| bytes.fill(7)).unwrap();
+        assert!(open().peers().unwrap().is_empty());
+        let [kept, deleted] = [[1; 16], [2; 16]].map(PeerId);
+        let peer =
+            KnownPeer { nickname: "h2".into(), endpoints: vec![([192, 0, 2, 2], 6783).into()], ..KnownPeer::default() };
+        open().update_peers(&[kept, deleted].map(|id| (id, Some(peer.clone())))).unwrap();
+        open().update_peers(&[(deleted, None)]).unwrap();
+        assert_eq!(open().peers().unwrap(), [(kept, peer)].into());
     }
 
     /// After a failed transaction, the database matches neither the old nor the new revision.

@@ -67,6 +67,9 @@ spec:
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_CONFIG, value: /run/meshwork/node.toml }
         - { name: MESHD_IPAM_ELECT, value: /bin/mesh-elect }
+        {{- with .Values.ipamRecovery }}
+        - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
+        {{- end }}
         {{- with .Values.logFormat }}
         - { name: MESHD_LOG_FORMAT, value: {{ quote . }} }
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }

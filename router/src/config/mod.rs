@@ -7,6 +7,7 @@ mod dns;
 mod flags;
 mod help;
 mod host;
+mod recovery;
 mod ring_start;
 
 use std::net::SocketAddr;
@@ -21,6 +22,7 @@ pub use defaults::*;
 pub use dns::is_for_dns;
 pub use flags::{Flags, meaningless_variables};
 pub use host::{HostFirewall, HostForwarding, HostSettings, Settings};
+pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
 
 pub use crate::compat::config::*;

@@ -43,7 +43,8 @@ use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, ListenerState, Services, StreamSlots};
 use crate::config::{
-    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, RingStart, Settings, Takeover, meaningless_variables,
+    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, RecoverySettings, RingStart, Settings, Takeover,
+    meaningless_variables,
 };
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::guard;
@@ -78,7 +79,7 @@ pub fn main(flags: Flags) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError`] names the cause and the remedy.
-pub fn main_with(Settings { flags, log_format, host }: Settings) -> Result<(), StartError> {
+pub fn main_with(Settings { flags, log_format, host, recovery }: Settings) -> Result<(), StartError> {
     host.validate()?;
     let is_idle = flags.idle;
     let mut config = flags.resolve(&host_name())?;
@@ -109,7 +110,7 @@ pub fn main_with(Settings { flags, log_format, host }: Settings) -> Result<(), S
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, &host, log))
+    runtime.block_on(run(config, (&host, &recovery), log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -166,7 +167,7 @@ struct Ports {
     path: SocketPath,
 }
 
-async fn run(config: Config, settings: &HostSettings, log: LogFilter) -> Result<(), StartError> {
+async fn run(config: Config, settings: (&HostSettings, &RecoverySettings), log: LogFilter) -> Result<(), StartError> {
     let Opened { host, mut ports, signals } = open(&config).await?;
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
@@ -230,7 +231,7 @@ async fn run(config: Config, settings: &HostSettings, log: LogFilter) -> Result<
 /// Creates the TUN device and starts all threads and sockets, the datapath first.
 async fn assemble(
     config: Arc<Config>,
-    settings: &HostSettings,
+    (settings, recovery): (&HostSettings, &RecoverySettings),
     host: Host,
     carrier: Carrier,
     (seek, groups): (SeekRelays, Option<GroupTerms>),
@@ -242,6 +243,7 @@ async fn assemble(
     let mtu = config.mtu.unwrap_or_else(|| underlay.pod_mtu());
     let mut ipam = restore(&config, &host)?;
     refuse_overlap(&underlay, &ipam)?;
+    recovery.apply(&mut ipam);
     ipam.keep_apart(config.pools.clone());
     // Must precede reconciliation: routes may be the only trace of leases that the disk has lost.
     ipam.avoid(held_by_pods(&mut netlink)?.into_keys().collect());

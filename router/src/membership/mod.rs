@@ -8,6 +8,7 @@ pub(crate) mod faults;
 pub(crate) mod names;
 mod removals;
 pub(crate) mod report;
+pub(crate) mod roster;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -22,6 +23,7 @@ use meshwork_api::event::EventKind;
 use meshwork_api::model::{PeerName, PeerState};
 use meshwork_gossip::{Gossip, Member, MemberState};
 use meshwork_identity::Secrets;
+use meshwork_state::KnownPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, RevocationRecord};
 use meshwork_wire::record::{PeerRecord, Peers};
@@ -43,6 +45,8 @@ pub(crate) struct Mesh {
     events: EventLog,
     /// Cache of the decoded records of admitted peers and of this node.
     records: BTreeMap<PeerId, PeerRecord>,
+    /// Peers that are known only from disk, because gossip has had no record of them since startup.
+    remembered: BTreeMap<PeerId, KnownPeer>,
     trust: Trust,
     removals: Removals,
     /// A neighbour has sent everything it had.
@@ -69,8 +73,12 @@ impl Deref for MeshWriter<'_> {
 /// Inputs. Only the event loop holds `&mut Mesh`.
 impl Mesh {
     pub(crate) fn new(config: Arc<Config>, gossip: Gossip, trust: Trust, events: EventLog) -> Self {
-        let (records, removals) = Default::default();
-        Self { config, gossip, events, records, trust, removals, has_synced: false }
+        let (records, remembered, removals) = Default::default();
+        Self { config, gossip, events, records, remembered, trust, removals, has_synced: false }
+    }
+
+    pub(crate) fn remember(&mut self, peers: BTreeMap<PeerId, KnownPeer>) {
+        self.remembered = peers;
     }
 
     pub(crate) fn writer(&mut self) -> MeshWriter<'_> {
@@ -86,6 +94,9 @@ impl Mesh {
         let admission = |trust: &Trust| (trust.refuses(peer), trust.excludes(peer));
         let before = admission(&self.trust);
         let record = self.gossip.get::<Peers>(peer, &());
+        if record.is_some() {
+            self.remembered.remove(&peer);
+        }
         match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record)) {
             Some(mut record) => {
                 record.endpoints.truncate(MAX_ENDPOINTS);
@@ -142,7 +153,7 @@ impl Mesh {
 
     /// Determines which peers are removed. Returns those that were removed or have returned since the last call.
     pub(crate) fn update_removed(&mut self) -> Vec<PeerId> {
-        let changed = self.removals.update(&self.gossip, &self.trust);
+        let changed = self.removals.update(&self.gossip, &self.trust, |peer| self.remembered.contains_key(&peer));
         for (peer, by) in changed.iter().filter_map(|peer| Some((*peer, self.removals.remover(*peer)?))) {
             let reason = format!("{} took over its address blocks", self.label(by));
             self.peer_event(peer, EventKind::MemberRemoved { peer, by }, &reason);
@@ -171,6 +182,10 @@ impl Mesh {
 
     pub(crate) fn removals(&self) -> &Removals {
         &self.removals
+    }
+
+    pub(crate) fn remembered(&self) -> &BTreeMap<PeerId, KnownPeer> {
+        &self.remembered
     }
 
     pub(crate) fn records(&self) -> &BTreeMap<PeerId, PeerRecord> {
@@ -235,7 +250,8 @@ impl Mesh {
         if peer == self.me() {
             return self.config.nickname.clone();
         }
-        self.record(peer).map(|record| record.nickname.clone()).unwrap_or_default()
+        let stored = || self.remembered.get(&peer).map(|known| &known.nickname);
+        self.record(peer).map(|record| &record.nickname).or_else(stored).cloned().unwrap_or_default()
     }
 
     pub(crate) fn nickname_or_id(&self, peer: PeerId) -> String {

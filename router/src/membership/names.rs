@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use meshwork_api::model::PeerState;
 use meshwork_wire::PeerId;
+use meshwork_wire::record::Deeds;
 
 use super::Mesh;
 
@@ -37,7 +37,8 @@ pub(crate) fn find_peer(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
         let names = mesh.record(member.id).map(|record| [&*record.nickname, &*record.node_uid]);
         (member.id, names.unwrap_or_default())
     });
-    resolve(name, peers).or_else(|error| {
+    let remembered = mesh.remembered().iter().map(|(id, known)| (*id, [&*known.nickname, &*known.node_uid]));
+    resolve(name, peers.chain(remembered)).or_else(|error| {
         // Refused peers come last, so that they cannot make the name of an admitted peer ambiguous.
         let refused = mesh.trust().refusals().map(|(peer, refusal)| (*peer, [&*refusal.nickname, ""]));
         if matches!(error, NameError::Unknown(_)) { resolve(name, refused) } else { Err(error) }
@@ -47,12 +48,14 @@ pub(crate) fn find_peer(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
 /// Finds the target of `peer remove`, which may be this node. If a host was rebuilt under the name of a lost one, the
 /// unreachable peer is meant.
 pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
-    let is_unreachable = |peer: &PeerId| {
-        let state = mesh.gossip().member(*peer).map(|member| mesh.state_of(&member));
-        matches!(state, Some(PeerState::Suspect | PeerState::Dead))
-    };
+    let is_unreachable = |peer: &PeerId| !mesh.is_alive(*peer) && !mesh.removals().contains(*peer);
     find_peer(mesh, name).or_else(|error| match &error {
-        NameError::Unknown(_) => resolve(name, [(mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid])]),
+        NameError::Unknown(_) => {
+            let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
+            // A database from an older release has the witnesses' ids, but no names.
+            let witnesses = mesh.gossip().entries::<Deeds>().flat_map(|(_, (), record)| record.witnesses);
+            resolve(name, witnesses.map(|id| (id, ["", ""])).chain([own]))
+        }
         NameError::Ambiguous { among, .. } => {
             let unreachable: Vec<PeerId> = among.iter().copied().filter(is_unreachable).collect();
             if let [peer] = unreachable[..] { Ok(peer) } else { Err(error) }
@@ -63,7 +66,9 @@ pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, Nam
 /// Adds nicknames to the peer ids in a message from a component that knows ids only.
 pub(crate) fn with_nicknames(mesh: &Mesh, text: &str) -> String {
     replace_ids(text, |id| {
-        let (peer, _) = mesh.records().range(format!("{id:0<32}").parse::<PeerId>().ok()?..).next()?;
+        let lowest = format!("{id:0<32}").parse::<PeerId>().ok()?;
+        let remembered = mesh.remembered().range(lowest..).next().map(|(peer, _)| peer);
+        let peer = mesh.records().range(lowest..).take(1).map(|(peer, _)| peer).chain(remembered).min()?;
         peer.to_string().starts_with(id).then(|| mesh.label(*peer))
     })
 }

@@ -47,7 +47,12 @@ impl Removals {
     }
 
     /// Returns the peers that were removed or have returned.
-    pub(super) fn update(&mut self, gossip: &Gossip, trust: &Trust) -> Vec<PeerId> {
+    pub(super) fn update(
+        &mut self,
+        gossip: &Gossip,
+        trust: &Trust,
+        is_remembered: impl Fn(PeerId) -> bool,
+    ) -> Vec<PeerId> {
         self.ballots.clear();
         for (by, entries) in self.published.iter().filter(|(by, _)| !trust.refuses(**by)) {
             for (peer, round) in entries {
@@ -57,7 +62,7 @@ impl Removals {
         }
         // The higher ballot holds the ownership record. Within a round, the higher id wins.
         let is_removed = |peer: PeerId, ballot: (u32, PeerId)| {
-            let is_down = gossip.member(peer).is_some_and(|member| member.state != MemberState::Alive);
+            let is_down = gossip.member(peer).map_or(is_remembered(peer), |member| member.state != MemberState::Alive);
             is_down && gossip.get::<WitnessSets>(peer, &()).is_none_or(|record| (record.round, peer) < ballot)
         };
         let removed = self.ballots.iter().filter(|(peer, ballot)| is_removed(**peer, **ballot));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use meshwork_api::model::{API_VERSION, MeshLink, MeshLinks, Peer, PeerState, Peers};
+use meshwork_ipam::DEAD_AFTER;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Links, PeerRecord};
 
@@ -27,7 +28,7 @@ pub(crate) fn peers(now: Instant, mesh: &Mesh, own: PeerRecord, started: Instant
         cluster_uid: mesh.config().cluster_uid.clone(),
         refused: String::new(),
     };
-    let others = mesh.gossip().members().map(|member| {
+    let others = mesh.gossip().members().filter(|member| !mesh.remembered().contains_key(&member.id)).map(|member| {
         let (record, (nickname, cluster)) = (mesh.record(member.id), mesh.claimed_names(member.id).unwrap_or_default());
         Peer {
             id: member.id,
@@ -45,7 +46,27 @@ pub(crate) fn peers(now: Instant, mesh: &Mesh, own: PeerRecord, started: Instant
             refused: mesh.trust().refusal(member.id).map(|refusal| refusal.reason()).unwrap_or_default(),
         }
     });
-    Peers { api: API_VERSION, peers: std::iter::once(own).chain(others).collect() }
+    let remembered = mesh.remembered().iter().map(|(&id, known)| Peer {
+        id,
+        nickname: known.nickname.clone(),
+        cluster: known.cluster.clone(),
+        is_self: false,
+        state: match mesh.gossip().member(id) {
+            Some(member) => mesh.state_of(&member),
+            None if mesh.removals().contains(id) => PeerState::Removed,
+            None if now < started + DEAD_AFTER => PeerState::Suspect,
+            None => PeerState::Dead,
+        },
+        endpoints: known.endpoints.clone(),
+        overlay: Vec::new(),
+        age_s: age(now, started),
+        incarnation: 0,
+        version: String::new(),
+        node_uid: known.node_uid.clone(),
+        cluster_uid: known.cluster_uid.clone(),
+        refused: String::new(),
+    });
+    Peers { api: API_VERSION, peers: std::iter::once(own).chain(others).chain(remembered).collect() }
 }
 
 pub(crate) fn links(mesh: &Mesh) -> MeshLinks {

@@ -141,6 +141,7 @@ impl Node {
     }
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
+        self.roster.peer_changed(&self.mesh, peer);
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
         self.registry.node_changed(now, peer);

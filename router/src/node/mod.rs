@@ -58,6 +58,7 @@ use crate::ipam::quarantine::Quarantine;
 use crate::ipam::report::RingEvents;
 pub use crate::membership::clusters::ClusterError;
 pub use crate::membership::names::NameError;
+use crate::membership::roster::Roster;
 use crate::membership::{Mesh, Trust};
 use crate::multicast::Subscriptions;
 use crate::observe::Schedule;
@@ -103,6 +104,7 @@ pub struct Node {
     work: Work,
 
     mesh: Mesh,
+    roster: Roster,
     peering: Peering,
     rollback: RollbackDetector,
 
@@ -250,6 +252,7 @@ impl Node {
         let gossip = Gossip::new(Arc::clone(&identity), run.incarnation, now);
         let trust = Trust::new(parts.secrets, restored.revocations.clone());
         let mut mesh = Mesh::new(Arc::clone(&config), gossip, trust, events.clone());
+        mesh.remember(restored.peers.clone());
 
         let pods = LocalPods::new(&view.leases, &existing_links(&mut netlink));
         let vxlan_paths = inherited(&mut netlink)
@@ -277,6 +280,7 @@ impl Node {
             datapath_batch: Batch::default(),
             work: Work::default(),
             peering: Peering::new(now, &mesh, parts.control, identity, run),
+            roster: Roster::new(now, restored.peers.clone()),
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
             publisher: Publisher::default(),
@@ -331,6 +335,7 @@ impl Node {
         let timers = [
             self.mesh.gossip().poll_timeout(),
             Some(self.peering.poll_timeout(now)),
+            self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
             self.vxlan.poll_timeout(now),
             throttled(&self.allocator_batch),
@@ -356,6 +361,7 @@ impl Node {
         self.peering.review(now, &mut self.mesh.writer());
         self.apply_peering_outputs();
         self.reconcile(now);
+        self.roster.save(now, |update| self.io.store.enqueue(update));
         self.update_dns(now);
         self.update_labels(now);
         self.update_services(now);

@@ -11,6 +11,7 @@ pub(crate) mod duplicates;
 pub(crate) mod links;
 pub(crate) mod manager;
 mod neighbours;
+mod rediscovery;
 mod report;
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@ use meshwork_wire::PeerId;
 use super::control::dialer::{Dialer, Due, TargetKey};
 use super::control::{Answer, Direction, LinkError, LinkRequest, MAX_REDIRECT_ENDPOINTS, Redirect};
 use super::links::Links;
+use super::rediscovery::Rediscovery;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
@@ -24,6 +25,7 @@ const REVIEW_BACKOFF_FACTOR: u32 = 10;
 pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
     choice: Choice,
+    rediscovery: Rediscovery,
     /// Never dialled, even if a peer advertises the same address.
     own_endpoints: Vec<SocketAddr>,
     redirects: u64,
@@ -39,6 +41,7 @@ impl Neighbours {
         Self {
             dialer: Dialer::default(),
             choice: Choice::new(me, now),
+            rediscovery: Rediscovery::new(now),
             own_endpoints: Vec::new(),
             redirects: 0,
             early_retries: BTreeMap::new(),
@@ -48,7 +51,7 @@ impl Neighbours {
     }
 
     pub(super) fn poll_timeout(&self) -> Instant {
-        let review = self.choice.poll_timeout().max(self.review_after);
+        let review = self.choice.poll_timeout().max(self.review_after).min(self.rediscovery.poll_timeout());
         self.dialer.poll_timeout().map_or(review, |dial| dial.min(review))
     }
 
@@ -79,6 +82,9 @@ impl Neighbours {
 
     /// Reviews the selection if that is due. Returns a peer whose link neither end needs.
     pub(super) fn review(&mut self, now: Instant, mesh: &Mesh, links: &Links) -> Option<PeerId> {
+        if self.rediscovery.rotate(now, mesh) {
+            self.discover(now, mesh);
+        }
         // An overloaded node that is connected keeps its links, since each new one costs a handshake and a sync.
         let factor = if links.len() >= MIN_LINKS { REVIEW_BACKOFF_FACTOR } else { 0 };
         self.review_after = self.reviewed_at + mesh.gossip().backoff() * factor;
@@ -110,7 +116,8 @@ impl Neighbours {
         if mesh.config().discovery {
             let endpoints = |peer| Some(self.without_own(&mesh.record(peer)?.endpoints));
             let wanted = self.choice.chosen().filter_map(|(peer, at)| Some((peer, (at.max(now), endpoints(peer)?))));
-            let wanted = wanted.collect();
+            let stored = self.rediscovery.targets(mesh).map(|(peer, stored)| (peer, (now, self.without_own(stored))));
+            let wanted = wanted.chain(stored).collect();
             self.dialer.discover(&wanted);
         }
     }

@@ -130,7 +130,7 @@ impl Worker {
 
     /// Keeps the liveness marker only while the disk's state is confirmed.
     fn update_marker(&mut self) {
-        match self.ipam.is_proven() {
+        match self.ipam.is_resumable() {
             true => self.liveness.leave(self.state.revision()),
             false => self.liveness.withdraw(),
         }

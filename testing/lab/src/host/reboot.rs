@@ -46,8 +46,8 @@ impl Lab {
         for namespace in namespaces {
             netns::remove(&namespace)?;
         }
-        let liveness_marker = host.directory().join("meshd.sock.alive");
-        for runtime in [host.socket(), liveness_marker, host.directory().join(PID_FILE)] {
+        let files = ["meshd.sock.alive", "meshd.sock.links", PID_FILE].map(|name| host.directory().join(name));
+        for runtime in files.into_iter().chain([host.socket()]) {
             match fs::remove_file(&runtime) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(Error::io(format!("remove {}", runtime.display()))(error));

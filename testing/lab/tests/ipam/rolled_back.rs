@@ -27,7 +27,7 @@ fn a_restored_node_leases_no_address_of_a_running_pod() {
 
 #[test]
 fn a_restored_and_trusted_node_avoids_addresses_of_running_pods_without_peers() {
-    let lab = Lab::build("lkalone").unwrap().hosts(2).up().unwrap();
+    let lab = Lab::build("lkalone").unwrap().hosts(2).flags(2, &["--ipam-recovery", "strict"]).up().unwrap();
     let (other, node) = (lab.host(1).pod("other").unwrap(), lab.host(2));
     let mut pods = lose_pods(&lab);
     lab.cut(1, 2).unwrap();

@@ -2,6 +2,7 @@
 //! node recovers before it grants leases. Most tests use leases without links.
 
 mod drained;
+mod outages;
 mod recovery;
 mod removal;
 
@@ -99,4 +100,10 @@ fn wait_for_one_ring(lab: &Lab) {
 
 fn answers(from: &Pod, to: IpAddr) -> bool {
     from.ping(to).unwrap().received == 1
+}
+
+/// A member's state as a host sees it.
+fn state_of(host: &Host, peer: &str) -> Option<PeerState> {
+    let peers = host.get::<Peers>("/v1/peers").unwrap().peers;
+    peers.into_iter().find(|known| known.nickname == peer).map(|known| known.state)
 }

@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::event::{Events, Happening};
-use meshwork_api::model::{Connections, PeerState, Peers, Status};
+use meshwork_api::model::{Connections, PeerState, Status};
 use meshwork_lab::{Host, Ping, figure, took_within};
 
-use super::{SMALL_COUNT, answers, lease, owners, small, wait_for_one_ring};
+use super::{SMALL_COUNT, answers, lease, owners, small, state_of, wait_for_one_ring};
 use crate::support::wait_until;
 
 const TARGET: Duration = Duration::from_secs(10);
@@ -125,12 +125,6 @@ fn a_removed_host_that_returns_gives_up_its_addresses_and_rejoins() {
 fn remove(host: &Host, words: &[&str]) -> Output {
     let line = host.meshctl_line(&[&["peer", "remove"], words].concat());
     host.namespace().output(line).unwrap()
-}
-
-/// A member's state as a host sees it.
-fn state_of(host: &Host, peer: &str) -> Option<PeerState> {
-    let peers = host.get::<Peers>("/v1/peers").unwrap().peers;
-    peers.into_iter().find(|known| known.nickname == peer).map(|known| known.state)
 }
 
 fn stderr(output: &Output) -> String {

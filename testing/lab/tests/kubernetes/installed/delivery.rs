@@ -10,7 +10,8 @@ use super::{TIMEOUT, deployed, images};
 use crate::tools;
 
 const EVERYTHING: &str = "helm template meshwork deploy/chart -n kube-system --kube-version 1.34 \
-    --set metrics.exposed=true,metrics.dashboard=true,metrics.podMonitor=true,metrics.alerts=true,logFormat=json";
+    --set metrics.exposed=true,metrics.dashboard=true,metrics.podMonitor=true,metrics.alerts=true,logFormat=json \
+    --set ipamRecovery=strict";
 
 /// The manifest equals the chart's default output, and the chart is valid with every option enabled.
 pub(crate) fn the_manifest_is_the_chart(cluster: &Cluster<'_>) {

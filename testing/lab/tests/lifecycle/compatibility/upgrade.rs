@@ -99,6 +99,29 @@ fn released_and_current_nodes_share_a_mesh() {
     }
 }
 
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn a_released_node_helps_to_confirm_a_rebooted_one_and_to_remove_a_dead_one() {
+    let (installations, builder) = Installations::lab("mixedcut", 3);
+    let lab = builder.up().unwrap();
+    for host in lab.hosts() {
+        wait_until("two witnesses", || host.get::<Ipam>("/v1/ipam"), |ipam| ipam.witnesses.len() == 2);
+    }
+    installations.upgrade(2);
+    [3, 2].into_iter().for_each(|host| lab.reboot(host).unwrap());
+    let node = lab.host(2);
+    node.start().unwrap();
+    wait_until(
+        "confirmed blocks",
+        || node.get::<Status>("/v1/status"),
+        |status| status.ready && !status.ipam.reason.contains("warning"),
+    );
+    let pods = [1, 2].map(|host| lab.host(host).pod("pod").unwrap());
+    wait_until("a reply", || pods[0].ping(pods[1].ipv4()?), |replies| replies.received == 1);
+    node.meshctl(&["peer", "remove", "h3", "--wait", "--timeout", "60"]).unwrap();
+    wait_until("two owners", || lab.host(1).get::<Ipam>("/v1/ipam"), |ipam| ipam.peers.len() == 2);
+}
+
 fn rolling_takeover(name: &str, flags: &[&str], path: PathKind) {
     let (installations, builder) = Installations::lab(name, 2);
     let lab = builder.flags(1, flags).flags(2, flags).up().unwrap();
