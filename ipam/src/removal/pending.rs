@@ -264,10 +264,7 @@ impl PendingRemoval {
             // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
             let is_declared_dead = self.is_requested && !matches!(self.trigger, Some(Trigger::Departed { .. }));
             let is_stuck = view.now >= self.started + DEFERRAL_TIMEOUT
-                && prepare
-                    .missing()
-                    .iter()
-                    .any(|node| !view.peers.is_reachable(*node) && !view.peers.is_removed(*node));
+                && prepare.missing().iter().any(|node| !view.peers.is_reachable(*node));
             let may_defer = !view.is_strict() && !view.peers.is_alive(peer) && !view.peers.is_removed(peer);
             if is_declared_dead && is_stuck && may_defer && (has_quorum || has_majority(view, prepare)) {
                 store_removal(view, peer, prepare.ballot().round, out);
