@@ -189,6 +189,10 @@ impl PendingRemoval {
             Stage::Prepare(prepare) => prepare.on_preempted(from, by),
             Stage::Write(write) if by > write.record().ballot => {
                 info!(peer = %self.peer, by = %by.writer, "removal preempted by another remover or the peer");
+                // A witness that missed the prepare only asks for a new ballot, for which a quorum still suffices.
+                if by.writer == view.me && !view.is_strict() {
+                    history.acquisitions.entry(self.peer).and_modify(|count| *count = count.saturating_sub(1));
+                }
                 self.yield_to(view, history, by);
                 return true;
             }
