@@ -2,7 +2,9 @@
 
 use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{DeedRecord, FreeSpaceRecord, PodKey, PodRecord, RemovalRecord, RingPart, SeedsRecord};
+use meshwork_wire::record::{
+    FreeSpaceRecord, PodKey, PodRecord, RemovalRecord, RingBlock, SeedsRecord, WitnessSetRecord,
+};
 
 use crate::alloc::lease::{Lease, LeaseError};
 use crate::bootstrap::paxos::FirstEntry;
@@ -22,12 +24,12 @@ pub enum Effect {
     /// Update this node's entries in the ring store.
     Publish {
         /// Entries to insert or replace.
-        upserts: Vec<(Ipv4Net, RingPart)>,
+        upserts: Vec<(Ipv4Net, RingBlock)>,
         /// Entries to delete.
         withdrawals: Vec<Ipv4Net>,
     },
     /// Write this node's entry of the deeds store.
-    PublishDeed(DeedRecord),
+    PublishDeed(WitnessSetRecord),
     /// Write an entry of the removals store.
     PublishRemoval(PeerId, RemovalRecord),
     /// Delete an entry of the removals store.
@@ -96,7 +98,7 @@ impl Decision {
         !self.changes.is_empty()
     }
 
-    pub(crate) fn put_block(&mut self, prefix: Ipv4Net, part: RingPart, holding: BlockState) {
+    pub(crate) fn put_block(&mut self, prefix: Ipv4Net, part: RingBlock, holding: BlockState) {
         self.changes.push(Change::PutPart { prefix, held: HeldBlock { part, holding } });
     }
 

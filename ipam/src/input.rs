@@ -7,7 +7,7 @@ use std::time::Instant;
 use ipnet::Ipv4Net;
 use meshwork_identity::PublicKey;
 use meshwork_wire::record::{
-    DeedRecord, FreeSpaceRecord, PodKey, PodRecord, Ranges, RemovalRecord, RingPart, SeedsRecord,
+    FreeSpaceRecord, PodKey, PodRecord, Ranges, RemovalRecord, RingBlock, SeedsRecord, WitnessSetRecord,
 };
 use meshwork_wire::{Incarnation, MemberState, PeerId};
 
@@ -29,7 +29,7 @@ pub struct Member {
     /// Its IPv6 overlay address, if published.
     pub own6: Option<Ipv6Addr>,
     /// The round and witnesses of its ownership record.
-    pub deed: DeedRecord,
+    pub deed: WitnessSetRecord,
     /// The peers that it has removed.
     pub removals: BTreeMap<PeerId, RemovalRecord>,
 }
@@ -44,7 +44,7 @@ pub enum Input {
         /// The peer that published them.
         origin: PeerId,
         /// Its entries.
-        parts: Vec<(Ipv4Net, RingPart)>,
+        parts: Vec<(Ipv4Net, RingBlock)>,
     },
     /// All ring entries known to this peer have been delivered.
     PeerSynced(PeerId),
@@ -127,11 +127,11 @@ pub enum Input {
     /// What this node published in that later state. A new incarnation may start once this is committed.
     Former {
         /// Its entries of the ring store.
-        parts: Vec<(Ipv4Net, RingPart)>,
+        parts: Vec<(Ipv4Net, RingBlock)>,
         /// Its entries of the pods store.
         pods: Vec<(PodKey, PodRecord)>,
         /// Its entry of the deeds store, or the default.
-        deed: DeedRecord,
+        deed: WitnessSetRecord,
     },
     /// The later state came from a duplicate and has been stored. The node recovers and continues as this incarnation.
     Above(Incarnation),

@@ -1,7 +1,7 @@
 //! Unicast messages between nodes. Losing one only causes delay.
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Order, PeerId, Version};
 use serde::{Deserialize, Serialize};
 
@@ -110,7 +110,7 @@ pub struct Promise {
     /// Digest of its published ring entries, unless it is about to reclaim more blocks.
     pub ring: Option<u64>,
     /// The blocks that it owns but has not published.
-    pub untold: Vec<(Ipv4Net, RingPart)>,
+    pub untold: Vec<(Ipv4Net, RingBlock)>,
 }
 
 impl Promise {
@@ -153,7 +153,7 @@ pub enum Denial {
 
 #[cfg(test)]
 mod tests {
-    use meshwork_wire::record::Gift;
+    use meshwork_wire::record::TransferProof;
     use meshwork_wire::{Incarnation, frame};
 
     use super::*;
@@ -174,8 +174,8 @@ mod tests {
         insta::assert_snapshot!(hex(&Message::Ask(ask)), @"0100030701aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa01020a0100");
         let spare = BlockRequest { ring: None, urgent: false, within: Some(prefix), ..ask };
         insta::assert_snapshot!(hex(&Message::Ask(spare)), @"010003070001020a00010a20000014");
-        let gift = Gift { giver: PeerId([2; 16]), signature: vec![9; 4] };
-        let part = RingPart { ring: [0xaa; 16], epoch: 0, version: request, owner: PeerId([1; 16]), gift: Some(gift) };
+        let gift = TransferProof { giver: PeerId([2; 16]), signature: vec![9; 4] };
+        let part = RingBlock { ring: [0xaa; 16], epoch: 0, version: request, owner: PeerId([1; 16]), gift: Some(gift) };
         let gift = Transfer { prefix, part, round: 2 };
         insta::assert_snapshot!(hex(&Message::Gift { request, giver: PeerId([2; 16]), gift }), @"01010307020202020202020202020202020202020a20000014aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa000307010101010101010101010101010101010102020202020202020202020202020202040909090902");
         insta::assert_snapshot!(hex(&Message::Denied { request, denial: Denial::NoSpace }), @"0102030701");

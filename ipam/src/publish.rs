@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{DeedRecord, FreeSpaceRecord, RemovalRecord, RingPart};
+use meshwork_wire::record::{FreeSpaceRecord, RemovalRecord, RingBlock, WitnessSetRecord};
 
 use crate::effect::{Decision, Effect};
 use crate::ring::remote::digest_entries;
@@ -18,10 +18,10 @@ const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// The entries as last published.
 #[derive(Debug)]
 pub(crate) struct Publisher {
-    blocks: BTreeMap<Ipv4Net, RingPart>,
+    blocks: BTreeMap<Ipv4Net, RingBlock>,
     /// Cached digest of `blocks`.
     digest: u64,
-    record: DeedRecord,
+    record: WitnessSetRecord,
     removals: BTreeMap<PeerId, RemovalRecord>,
     free_space: Option<(FreeSpaceRecord, Instant)>,
     /// Whether the snapshot may differ from the published entries.
@@ -32,7 +32,7 @@ impl Publisher {
     pub(crate) fn new() -> Self {
         let (blocks, removals) = (BTreeMap::new(), BTreeMap::new());
         let digest = digest_entries(blocks.iter());
-        Self { blocks, digest, record: DeedRecord::default(), removals, free_space: None, dirty: true }
+        Self { blocks, digest, record: WitnessSetRecord::default(), removals, free_space: None, dirty: true }
     }
 
     pub(crate) fn digest(&self) -> u64 {
@@ -73,7 +73,7 @@ impl Publisher {
         let Some(local) = &view.snapshot.deed else { return };
         // Peers remove a drained node whose record is empty, so it must first list every block that pods may use.
         let leaves = view.draining && (self.record.leaves || local.in_transit.is_empty());
-        let record = DeedRecord { round: local.deed.ballot.round, witnesses: local.anchors.clone(), leaves };
+        let record = WitnessSetRecord { round: local.deed.ballot.round, witnesses: local.anchors.clone(), leaves };
         if self.record != record {
             self.record = record.clone();
             out.effects.push(Effect::PublishDeed(record));
@@ -84,7 +84,7 @@ impl Publisher {
     fn publish_blocks(&mut self, snapshot: &Snapshot, out: &mut Decision) {
         let visible =
             snapshot.parts.iter().filter(|(prefix, held)| held.is_published() && !snapshot.is_uncommitted(**prefix));
-        let blocks: BTreeMap<Ipv4Net, RingPart> = visible.map(|(prefix, held)| (*prefix, held.part.clone())).collect();
+        let blocks: BTreeMap<Ipv4Net, RingBlock> = visible.map(|(prefix, held)| (*prefix, held.part.clone())).collect();
         let new = blocks.iter().filter(|(prefix, part)| self.blocks.get(*prefix) != Some(part));
         let upserts: Vec<_> = new.map(|(prefix, part)| (*prefix, part.clone())).collect();
         let withdrawals: Vec<_> = self.blocks.keys().filter(|prefix| !blocks.contains_key(*prefix)).copied().collect();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::{PodKey, Ranges, RemovalRecord, RingPart};
+use meshwork_wire::record::{PodKey, Ranges, RemovalRecord, RingBlock};
 use meshwork_wire::{Order, PeerId, Version};
 use serde::{Deserialize, Serialize};
 
@@ -128,7 +128,7 @@ pub struct AcceptorState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldBlock {
     /// The entry as published.
-    pub part: RingPart,
+    pub part: RingBlock,
     /// What this node may do with it.
     pub holding: BlockState,
 }
@@ -169,7 +169,7 @@ impl HeldBlock {
 }
 
 /// A ring entry's merge order.
-pub(crate) fn order_of(part: &RingPart) -> Order {
+pub(crate) fn order_of(part: &RingBlock) -> Order {
     Order { epoch: part.epoch, version: part.version, peer: part.owner }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 use meshwork_identity::Identity;
 use meshwork_ipam::{Config, Effect, Init, Input, Ipam, LeaseRequest, Member, Message, Snapshot, Transfer};
-use meshwork_wire::record::{DeedRecord, Gift, Ranges, RingPart};
+use meshwork_wire::record::{Ranges, RingBlock, TransferProof, WitnessSetRecord};
 use meshwork_wire::{Incarnation, MemberState, Version};
 
 const ROUNDS: usize = 1000;
@@ -46,14 +46,14 @@ fn node(parts: u32) -> (Ipam, Instant) {
         free: None,
         ranges: Some(ranges()),
         own6: None,
-        deed: DeedRecord::default(),
+        deed: WitnessSetRecord::default(),
         removals: BTreeMap::new(),
     };
     input(&mut ipam, now, Input::Started);
     input(&mut ipam, now, Input::Members([(giver.peer_id(), member)].into()));
     let part = |owner, counter| {
         let version = Version { incarnation, counter: u64::from(counter) };
-        RingPart { ring: [9; 16], epoch: 0, version, owner, gift: None }
+        RingBlock { ring: [9; 16], epoch: 0, version, owner, gift: None }
     };
     // Different versions prevent merging.
     let small = (0..parts).map(|number| {
@@ -63,7 +63,7 @@ fn node(parts: u32) -> (Ipam, Instant) {
     let prefix: Ipv4Net = "10.32.0.0/16".parse().unwrap();
     let mut gift = part(me, 1);
     let signature = giver.sign(&gift.signed_bytes(prefix, giver.peer_id())).0.to_vec();
-    gift.gift = Some(Gift { giver: giver.peer_id(), signature });
+    gift.gift = Some(TransferProof { giver: giver.peer_id(), signature });
     input(&mut ipam, now, Input::RingEntries { origin: giver.peer_id(), parts: small.collect() });
     let (from, gift) = (giver.peer_id(), Transfer { prefix, part: gift, round: 0 });
     let message = Message::Gift { request: gift.part.version, giver: from, gift };

@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use meshwork_gossip::neighbours::Caller;
+use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, Secret, Secrets};
 use meshwork_router::config::Target;
-use meshwork_router::control::dialer::TargetKey;
-use meshwork_router::control::{
-    Answer, ControlEndpoint, ControlQueue, LinkError, LinkEvent, LinkSender, Outgoing, QueueSink, Referral, Run,
+use meshwork_router::peering::control::dialer::TargetKey;
+use meshwork_router::peering::control::{
+    Answer, ControlEndpoint, ControlQueue, LinkError, LinkEvent, LinkSender, Outgoing, QueueSink, Redirect, Run,
 };
 use meshwork_sys::udp::{ReceiveBatch, UdpSocket};
 use meshwork_tunnel::ControlSink;
@@ -61,7 +61,7 @@ impl Side {
     fn dial(&self, other: &Self) {
         let address = other.host.socket.local_address();
         let target = Target { host: address.ip().to_string(), port: address.port() };
-        self.endpoint.dial(TargetKey::Named(target), Caller::default());
+        self.endpoint.dial(TargetKey::Named(target), ConnectionRequest::default());
     }
 
     async fn event(&mut self) -> LinkEvent {
@@ -226,16 +226,18 @@ async fn of_two_processes_of_one_identity_the_later_one_learns_that_it_has_to_en
 async fn a_self_dial_is_not_a_duplicate_identity() {
     let mut one = Side::new(1, 1);
     let target = one.host.socket.local_address();
-    one.endpoint
-        .dial(TargetKey::Named(Target { host: target.ip().to_string(), port: target.port() }), Caller::default());
+    one.endpoint.dial(
+        TargetKey::Named(Target { host: target.ip().to_string(), port: target.port() }),
+        ConnectionRequest::default(),
+    );
     assert!(matches!(one.event().await, LinkEvent::DialFailed(_, LinkError::Refused(Refused::OwnIdentity))));
     assert_eq!(one.endpoint.refused_callers(), []);
 }
 
 #[tokio::test]
 async fn a_redirect_from_a_full_node_is_not_a_failure() {
-    let referral = || Referral(vec![(PeerId([7; 16]), vec!["192.0.2.1:6783".parse().expect("an address")])]);
-    let full = || Answer::Elsewhere(Referral(vec![(PeerId([7; 16]), vec![([192, 0, 2, 1], 6783).into()])]));
+    let referral = || Redirect(vec![(PeerId([7; 16]), vec!["192.0.2.1:6783".parse().expect("an address")])]);
+    let full = || Answer::Elsewhere(Redirect(vec![(PeerId([7; 16]), vec![([192, 0, 2, 1], 6783).into()])]));
     let (mut one, other) = (Side::new(1, 1), Side::answering(Host::new(), 2, 1, Run::begin(Incarnation(1)), full));
     one.dial(&other);
     let LinkEvent::DialFailed(_, LinkError::Elsewhere { by, referral: named }) = one.event().await else {

@@ -6,9 +6,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meshwork_router::kernel::desired::Overlay;
-use meshwork_router::kernel::driver::KernelDriver;
-use meshwork_router::kernel::{TUN_NAME, purge, underlay};
+use meshwork_router::datapath::kernel::desired::Overlay;
+use meshwork_router::datapath::kernel::driver::KernelDriver;
+use meshwork_router::datapath::kernel::{TUN_NAME, purge, underlay};
 use meshwork_router::services::{Frontend, Frontends};
 use meshwork_sys::netlink::{Netlink, Veth, firewall_generation};
 use meshwork_sys::netns::{self, NetNs};

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use ipnet::Ipv4Net;
-use meshwork_ipam::{Change, HeldPart, Lease, Origin, OwnDeed, Snapshot, Vote, Ward};
+use meshwork_ipam::{AcceptorState, Change, HeldBlock, Lease, LocalRecord, Origin, Snapshot, Vote};
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::{NameRecord, PodKey, Ranges, RemovalRecord};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
@@ -157,7 +157,7 @@ pub(crate) fn load(database: &Database) -> Result<Snapshot, Fault> {
     let mut snapshot = Snapshot::default();
     for row in transaction.open_table(RING)?.iter()? {
         let (key, value) = row?;
-        snapshot.parts.insert(decode::<Ipv4Net>(key.value())?, decode::<HeldPart>(value.value())?);
+        snapshot.parts.insert(decode::<Ipv4Net>(key.value())?, decode::<HeldBlock>(value.value())?);
     }
     for row in transaction.open_table(LEASES)?.iter()? {
         let lease: Lease = decode(row?.1.value())?;
@@ -175,8 +175,8 @@ pub(crate) fn load(database: &Database) -> Result<Snapshot, Fault> {
 fn load_ownership(transaction: &ReadTransaction, snapshot: &mut Snapshot) -> Result<(), Fault> {
     for (key, value) in optional_rows(transaction, OWNERSHIP)? {
         match key.as_slice() {
-            [] => snapshot.deed = Some(decode::<OwnDeed>(&value)?),
-            peer => drop(snapshot.wards.insert(peer_id(peer)?, decode::<Ward>(&value)?)),
+            [] => snapshot.deed = Some(decode::<LocalRecord>(&value)?),
+            peer => drop(snapshot.wards.insert(peer_id(peer)?, decode::<AcceptorState>(&value)?)),
         }
     }
     for (key, value) in optional_rows(transaction, REMOVALS)? {

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use meshwork_ipam::{Ballot, Change, FirstEntry, HeldPart, Holding, Lease, Origin, SeenNamespace, Vote};
+use meshwork_ipam::{Ballot, BlockState, Change, FirstEntry, HeldBlock, Lease, Origin, SeenNamespace, Vote};
 use meshwork_state::{NodeState, SecretFileError, StateError, Switch, create_secret, load_secret_files};
 use meshwork_wire::record::{PodKey, PodRecord, Ranges, RingBlock};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
@@ -43,7 +43,7 @@ fn changes(state: &NodeState) -> Vec<Change> {
     let version = Version { incarnation: Incarnation(1), counter: 0 };
     let owner = state.identity().peer_id();
     let part = RingBlock { ring: [1; 16], epoch: 0, version, owner, gift: None };
-    let held = HeldPart { part, holding: Holding::Owned };
+    let held = HeldBlock { part, holding: BlockState::Owned };
     let ballot = Ballot { round: 2, writer: owner };
     let first = FirstEntry { ring: [1; 16], range: "10.32.0.0/12".parse().unwrap(), seed: owner };
     vec![

@@ -10,7 +10,7 @@ mod voters;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meshwork_wire::record::{RingPart, SeedsRecord};
+use meshwork_wire::record::{RingBlock, SeedsRecord};
 use meshwork_wire::{PeerId, Version};
 use tracing::info;
 
@@ -150,7 +150,7 @@ impl Bootstrap {
         if let Some(ring) = ring {
             info!(range = %view.config.range4, "created a new address ring");
             let version = Version { incarnation: view.config.incarnation, counter: 0 };
-            let part = RingPart { ring, epoch: 0, version, owner: view.me, gift: None };
+            let part = RingBlock { ring, epoch: 0, version, owner: view.me, gift: None };
             out.put_block(view.config.range4, part, BlockState::Owned);
         }
     }

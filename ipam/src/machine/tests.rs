@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv6Net;
 use meshwork_identity::Identity;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Incarnation, PeerId, Version};
 
 use crate::alloc::lease::{Lease, LeaseError, LeaseRequest, NODE_SANDBOX};
@@ -30,7 +30,7 @@ impl Node {
     fn new() -> Self {
         let identity = Arc::new(Identity::from_seed([1; 32]));
         let (version, owner) = (Version { incarnation: Incarnation(1), counter: 1 }, identity.peer_id());
-        let part = RingPart { ring: [1; 16], epoch: 0, version, owner, gift: None };
+        let part = RingBlock { ring: [1; 16], epoch: 0, version, owner, gift: None };
         let mut disk = Snapshot::default();
         let held = HeldBlock { part, holding: BlockState::Owned };
         disk.apply(&[Change::PutPart { prefix: "10.0.0.0/24".parse().unwrap(), held }]);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 
 use crate::effect::Decision;
 use crate::message::{Message, Promise};
@@ -149,7 +149,7 @@ impl PreparePhase {
     }
 
     /// The unpublished blocks of the nodes that promised.
-    pub(crate) fn unpublished(&self) -> impl Iterator<Item = (PeerId, &(Ipv4Net, RingPart))> {
+    pub(crate) fn unpublished(&self) -> impl Iterator<Item = (PeerId, &(Ipv4Net, RingBlock))> {
         self.promises.iter().flat_map(|(peer, promise)| promise.untold.iter().map(|part| (*peer, part)))
     }
 

@@ -1,7 +1,7 @@
 //! The ownership record, its size limits and its quorums.
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Order, PeerId, Version};
 use serde::{Deserialize, Serialize};
 
@@ -86,7 +86,7 @@ pub struct Transfer {
     /// The addresses.
     pub prefix: Ipv4Net,
     /// Its signed entry in the ring.
-    pub part: RingPart,
+    pub part: RingBlock,
     /// The round of the recipient's record in which it may accept.
     pub round: u32,
 }

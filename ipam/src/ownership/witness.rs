@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 
 use crate::effect::Decision;
 use crate::message::{Message, Promise};
@@ -202,10 +202,10 @@ fn lagging_owners(view: &View<'_>) -> impl Iterator<Item = PeerId> {
 }
 
 /// The blocks that this node owns but has not published.
-fn unpublished(view: &View<'_>) -> impl Iterator<Item = (Ipv4Net, RingPart)> {
+fn unpublished(view: &View<'_>) -> impl Iterator<Item = (Ipv4Net, RingBlock)> {
     let held = view.snapshot.uncommitted().iter().filter_map(|prefix| view.snapshot.parts.get_key_value(prefix));
     let owned = held.filter(|(_, held)| held.holding == BlockState::Owned);
-    owned.map(|(prefix, held)| (*prefix, RingPart { gift: None, ..held.part.clone() }))
+    owned.map(|(prefix, held)| (*prefix, RingBlock { gift: None, ..held.part.clone() }))
 }
 
 /// Whether this node is about to gain blocks that `proposer` cannot see, from removed peers other than `owner`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
 use meshwork_wire::Version;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use tracing::{info, warn};
 
 use crate::RingId;
@@ -105,7 +105,7 @@ fn blocks_from(view: &View<'_>, record: &OwnershipRecord) -> BTreeMap<Ipv4Net, H
     for &Block { prefix, epoch, version } in &record.owned {
         let stored = view.snapshot.parts.get(&prefix).filter(|held| held.holding == BlockState::Owned);
         let same = stored.filter(|held| (held.part.epoch, held.part.version) == (epoch, version));
-        let part = RingPart { ring: record.ring, epoch, version, owner: view.me, gift: None };
+        let part = RingBlock { ring: record.ring, epoch, version, owner: view.me, gift: None };
         blocks.insert(prefix, same.cloned().unwrap_or(HeldBlock { part, holding: BlockState::Owned }));
     }
     for transfer in &record.given {
@@ -117,7 +117,7 @@ fn blocks_from(view: &View<'_>, record: &OwnershipRecord) -> BTreeMap<Ipv4Net, H
 
 #[cfg(test)]
 mod tests {
-    use meshwork_wire::record::Gift;
+    use meshwork_wire::record::TransferProof;
     use meshwork_wire::{Incarnation, PeerId};
 
     use super::*;
@@ -127,8 +127,8 @@ mod tests {
     fn a_block_that_an_earlier_incarnation_passed_on_is_not_new() {
         let (prefix, me, giver) = ("10.0.0.64/26".parse().unwrap(), PeerId([1; 16]), PeerId([9; 16]));
         let version = Version { incarnation: Incarnation(1), counter: 5 };
-        let gift = Some(Gift { giver, signature: Vec::new() });
-        let part = RingPart { ring: [1; 16], epoch: 0, version, owner: me, gift };
+        let gift = Some(TransferProof { giver, signature: Vec::new() });
+        let part = RingBlock { ring: [1; 16], epoch: 0, version, owner: me, gift };
         let held = HeldBlock { part, holding: BlockState::Owned };
         let receipt = Receipt { prefix, order: held.order(), giver };
         let (mut snapshot, mut recovery) = (Snapshot::default(), Recovery::default());

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use tracing::warn;
 
 use crate::peers::Peers;
@@ -23,7 +23,7 @@ pub(crate) struct Claims(BTreeMap<PeerId, Ring>);
 
 impl Claims {
     /// Replaces a peer's claims. Returns whether they changed.
-    pub(crate) fn update(&mut self, view: &View<'_>, peer: PeerId, unpublished: &[(Ipv4Net, RingPart)]) -> bool {
+    pub(crate) fn update(&mut self, view: &View<'_>, peer: PeerId, unpublished: &[(Ipv4Net, RingBlock)]) -> bool {
         let claims = view.ring.remote().uncommitted(unpublished.iter().map(|entry| (peer, entry)));
         let changed = claims != self.0.remove(&peer).unwrap_or_default();
         if claims.iter().next().is_some() {

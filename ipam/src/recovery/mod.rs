@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::{DeedRecord, PodKey, PodRecord, RingPart};
+use meshwork_wire::record::{PodKey, PodRecord, RingBlock, WitnessSetRecord};
 use meshwork_wire::{Incarnation, PeerId};
 
 use crate::effect::Decision;
@@ -182,9 +182,9 @@ impl Recovery {
     pub(crate) fn catch_up(
         &mut self,
         view: &View<'_>,
-        blocks: Vec<(Ipv4Net, RingPart)>,
+        blocks: Vec<(Ipv4Net, RingBlock)>,
         pods: Vec<(PodKey, PodRecord)>,
-        record: DeedRecord,
+        record: WitnessSetRecord,
         out: &mut Decision,
     ) {
         self.superseded = true;

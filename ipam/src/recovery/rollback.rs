@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::Ipv4Net;
 use meshwork_wire::Version;
-use meshwork_wire::record::{DeedRecord, PodKey, PodRecord, RingPart};
+use meshwork_wire::record::{PodKey, PodRecord, RingBlock, WitnessSetRecord};
 use tracing::warn;
 
 use crate::alloc::lease::Lease;
@@ -18,7 +18,7 @@ use crate::ring::blocks::drop_covered;
 use crate::snapshot::{BlockState, Change, LocalRecord, order_of};
 use crate::view::View;
 
-pub(super) fn restore_blocks(view: &View<'_>, blocks: Vec<(Ipv4Net, RingPart)>, out: &mut Decision) {
+pub(super) fn restore_blocks(view: &View<'_>, blocks: Vec<(Ipv4Net, RingBlock)>, out: &mut Decision) {
     let ring = view.snapshot.held_ring().or_else(|| blocks.first().map(|(_, part)| part.ring));
     for (prefix, part) in blocks {
         let order = order_of(&part);
@@ -32,9 +32,9 @@ pub(super) fn restore_blocks(view: &View<'_>, blocks: Vec<(Ipv4Net, RingPart)>, 
 }
 
 /// Stores the lost incarnations' round and witnesses, so that the next recovery queries them.
-pub(super) fn restore_record(view: &View<'_>, published: DeedRecord, out: &mut Decision) {
+pub(super) fn restore_record(view: &View<'_>, published: WitnessSetRecord, out: &mut Decision) {
     let ballot = Ballot { round: published.round, writer: view.me };
-    if view.snapshot.record().is_none_or(|record| record.ballot < ballot) && published != DeedRecord::default() {
+    if view.snapshot.record().is_none_or(|record| record.ballot < ballot) && published != WitnessSetRecord::default() {
         let ring = view.ring.id().unwrap_or_default();
         let record = OwnershipRecord { ring, witnesses: published.witnesses, ..OwnershipRecord::empty(ballot) };
         out.changes.push(Change::PutDeed(Box::new(LocalRecord::committed(record))));

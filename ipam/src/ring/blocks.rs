@@ -1,7 +1,7 @@
 //! Operations on blocks: versioning, signing, splitting, merging and yielding.
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::{Gift, RingPart};
+use meshwork_wire::record::{RingBlock, TransferProof};
 use meshwork_wire::{Order, PeerId, Version};
 use tracing::warn;
 
@@ -25,9 +25,9 @@ pub(crate) fn next_version(view: &View<'_>, previous: Version) -> Version {
 }
 
 /// Signs an entry with this node as the donor.
-pub(crate) fn sign_entry(view: &View<'_>, prefix: Ipv4Net, mut part: RingPart) -> RingPart {
+pub(crate) fn sign_entry(view: &View<'_>, prefix: Ipv4Net, mut part: RingBlock) -> RingBlock {
     let signature = view.config.identity.sign(&part.signed_bytes(prefix, view.me)).0.to_vec();
-    part.gift = Some(Gift { giver: view.me, signature });
+    part.gift = Some(TransferProof { giver: view.me, signature });
     part
 }
 
@@ -38,10 +38,10 @@ pub(crate) fn superseding_entry(
     known: u32,
     (ring, owner): (RingId, PeerId),
     epochs: u32,
-) -> RingPart {
+) -> RingBlock {
     let highest = view.ring.merged().within(prefix).into_iter().map(|(_, order)| order.epoch).fold(known, u32::max);
     let version = Version { incarnation: view.config.incarnation, counter: 1 };
-    sign_entry(view, prefix, RingPart { ring, epoch: highest.saturating_add(epochs), version, owner, gift: None })
+    sign_entry(view, prefix, RingBlock { ring, epoch: highest.saturating_add(epochs), version, owner, gift: None })
 }
 
 /// Raises the version of a pristine ring, which shows peers that it is in use.
@@ -50,7 +50,7 @@ pub(crate) fn mark_used(view: &View<'_>, out: &mut Decision) {
         return;
     }
     for (prefix, held) in &view.snapshot.parts {
-        let part = RingPart { version: next_version(view, held.part.version), ..held.part.clone() };
+        let part = RingBlock { version: next_version(view, held.part.version), ..held.part.clone() };
         out.put_block(*prefix, part, held.holding.clone());
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn drop_covered(view: &View<'_>, prefix: Ipv4Net, order: Order, out: 
 pub(crate) fn keep_pieces(view: &View<'_>, pieces: &[Ipv4Net], held: &HeldBlock, out: &mut Decision) {
     for piece in pieces {
         if view.snapshot.parts.get(piece).is_none_or(|known| known.order() <= held.order()) {
-            out.put_block(*piece, RingPart { gift: None, ..held.part.clone() }, BlockState::Owned);
+            out.put_block(*piece, RingBlock { gift: None, ..held.part.clone() }, BlockState::Owned);
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) fn yield_superseded(view: &View<'_>, out: &mut Decision) {
         for (piece, Order { epoch, version, peer: owner }) in lost {
             let subtract = |whole| if overlap(whole, piece) { without(whole, piece) } else { vec![whole] };
             rest = rest.into_iter().flat_map(subtract).collect();
-            let part = RingPart { ring: held.part.ring, epoch, version, owner, gift: None };
+            let part = RingBlock { ring: held.part.ring, epoch, version, owner, gift: None };
             out.put_block(piece, part, BlockState::Overtaken);
         }
         keep_pieces(view, &rest, held, out);
@@ -105,7 +105,7 @@ pub(crate) fn merge_buddies(view: &View<'_>, out: &mut Decision) {
         if low.part.epoch == high.part.epoch {
             let version = next_version(view, low.part.version.max(high.part.version));
             out.changes.extend([Change::DropPart(prefix), Change::DropPart(other)]);
-            out.put_block(parent, RingPart { version, gift: None, ..low.part.clone() }, BlockState::Owned);
+            out.put_block(parent, RingBlock { version, gift: None, ..low.part.clone() }, BlockState::Owned);
         }
     }
 }

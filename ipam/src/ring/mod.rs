@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Order, PeerId, Version};
 
 use crate::RingId;
@@ -75,7 +75,7 @@ impl RingState {
     }
 
     /// Replaces one peer's entries. Returns whether the ring changed.
-    pub(crate) fn on_entries(&mut self, origin: PeerId, entries: Vec<(Ipv4Net, RingPart)>) -> bool {
+    pub(crate) fn on_entries(&mut self, origin: PeerId, entries: Vec<(Ipv4Net, RingBlock)>) -> bool {
         let changed = self.remote.update(origin, entries);
         self.clear_cache();
         if changed {

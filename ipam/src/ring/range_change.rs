@@ -64,7 +64,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use meshwork_identity::Identity;
-    use meshwork_wire::record::RingPart;
+    use meshwork_wire::record::RingBlock;
     use meshwork_wire::{Incarnation, PeerId, Version};
 
     use super::*;
@@ -89,7 +89,7 @@ mod tests {
 
     fn part(holding: BlockState) -> Change {
         let version = Version { incarnation: Incarnation(1), counter: 1 };
-        let part = RingPart { ring: [1; 16], epoch: 0, version, owner: PeerId([1; 16]), gift: None };
+        let part = RingBlock { ring: [1; 16], epoch: 0, version, owner: PeerId([1; 16]), gift: None };
         Change::PutPart { prefix: "10.32.0.0/22".parse().unwrap(), held: HeldBlock { part, holding } }
     }
 

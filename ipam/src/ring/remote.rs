@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_lc_rs::digest::{SHA256, digest};
 use ipnet::Ipv4Net;
 use meshwork_identity::{PublicKey, Signature};
-use meshwork_wire::record::{Gift, RingPart};
+use meshwork_wire::record::{RingBlock, TransferProof};
 use meshwork_wire::{Order, PeerId, frame};
 
 use crate::RingId;
@@ -38,7 +38,7 @@ enum Verdict {
 /// One writer's entries.
 #[derive(Debug, Default)]
 struct PeerEntries {
-    entries: BTreeMap<Ipv4Net, (RingPart, Verdict)>,
+    entries: BTreeMap<Ipv4Net, (RingBlock, Verdict)>,
 }
 
 /// What is known about one ring.
@@ -91,9 +91,9 @@ impl RemoteEntries {
     }
 
     /// Replaces one writer's entries. Withdrawn ones stay merged. Returns whether the current ring changed.
-    pub(crate) fn update(&mut self, writer: PeerId, parts: Vec<(Ipv4Net, RingPart)>) -> bool {
+    pub(crate) fn update(&mut self, writer: PeerId, parts: Vec<(Ipv4Net, RingBlock)>) -> bool {
         let mut before = self.origins.remove(&writer).unwrap_or_default().entries;
-        let validate = |(prefix, part): (Ipv4Net, RingPart)| {
+        let validate = |(prefix, part): (Ipv4Net, RingBlock)| {
             let known = before.remove(&prefix).filter(|(old, verdict)| *old == part && *verdict != Verdict::KeyUnknown);
             let verdict = known.map_or_else(|| self.validate(writer, prefix, &part), |(_, verdict)| verdict);
             (prefix, (part, verdict))
@@ -114,7 +114,10 @@ impl RemoteEntries {
 
     /// Merges peers' unpublished blocks into a separate map. They can vanish with those peers, so yielding to them
     /// could leave addresses without an owner.
-    pub(crate) fn uncommitted<'a>(&self, unpublished: impl Iterator<Item = (PeerId, &'a (Ipv4Net, RingPart))>) -> Ring {
+    pub(crate) fn uncommitted<'a>(
+        &self,
+        unpublished: impl Iterator<Item = (PeerId, &'a (Ipv4Net, RingBlock))>,
+    ) -> Ring {
         let mut ring = Ring::default();
         for (owner, (prefix, part)) in unpublished {
             let is_own = part.owner == owner && part.gift.is_none() && Some(part.ring) == self.current;
@@ -202,7 +205,7 @@ impl RemoteEntries {
     }
 
     /// Whether an offered transfer would be valid as its donor's entry.
-    pub(crate) fn is_valid_transfer(&self, prefix: Ipv4Net, part: &RingPart) -> bool {
+    pub(crate) fn is_valid_transfer(&self, prefix: Ipv4Net, part: &RingBlock) -> bool {
         let giver = part.gift.as_ref().map(|gift| gift.giver);
         giver.is_some_and(|giver| part.owner != giver && self.validate(giver, prefix, part) == Verdict::Valid)
     }
@@ -245,12 +248,12 @@ impl RemoteEntries {
     }
 
     /// Whether the donor publishes the same entry, so that its signature has been checked.
-    fn is_verified(&self, donor: PeerId, prefix: Ipv4Net, part: &RingPart) -> bool {
+    fn is_verified(&self, donor: PeerId, prefix: Ipv4Net, part: &RingBlock) -> bool {
         let entry = self.origins.get(&donor).and_then(|origin| origin.entries.get(&prefix));
         part.owner != donor && entry.is_some_and(|(known, verdict)| known == part && *verdict == Verdict::Valid)
     }
 
-    fn validate(&self, writer: PeerId, prefix: Ipv4Net, part: &RingPart) -> Verdict {
+    fn validate(&self, writer: PeerId, prefix: Ipv4Net, part: &RingBlock) -> Verdict {
         let in_bounds = part.version.counter.max(part.version.incarnation.0) <= MAX_VERSION && part.epoch <= MAX_EPOCH;
         let in_other_range =
             || prefix == prefix.trunc() && self.other_ranges.get(&writer).is_some_and(|range| range.contains(&prefix));
@@ -275,7 +278,7 @@ impl RemoteEntries {
 }
 
 /// Digest of one node's ring entries.
-pub(crate) fn digest_entries<'a>(entries: impl Iterator<Item = (&'a Ipv4Net, &'a RingPart)>) -> u64 {
+pub(crate) fn digest_entries<'a>(entries: impl Iterator<Item = (&'a Ipv4Net, &'a RingBlock)>) -> u64 {
     let bytes: Vec<u8> = entries.flat_map(|entry| frame::encode(&entry)).collect();
     hash64(&bytes)
 }
@@ -286,7 +289,7 @@ pub(crate) fn hash64(bytes: &[u8]) -> u64 {
 }
 
 /// Verifies the donor's signature.
-pub(crate) fn is_signed(key: &PublicKey, prefix: Ipv4Net, part: &RingPart, gift: &Gift) -> bool {
+pub(crate) fn is_signed(key: &PublicKey, prefix: Ipv4Net, part: &RingBlock, gift: &TransferProof) -> bool {
     let signature = <[u8; 64]>::try_from(&gift.signature[..]);
     signature.is_ok_and(|bytes| key.verify(&part.signed_bytes(prefix, gift.giver), &Signature(bytes)))
 }
@@ -311,15 +314,15 @@ mod tests {
         remote
     }
 
-    fn part(owner: PeerId, counter: u64) -> RingPart {
+    fn part(owner: PeerId, counter: u64) -> RingBlock {
         let version = Version { incarnation: Incarnation(1), counter };
-        RingPart { ring: RING, epoch: 0, version, owner, gift: None }
+        RingBlock { ring: RING, epoch: 0, version, owner, gift: None }
     }
 
-    fn given(giver: &Identity, prefix: Ipv4Net, owner: PeerId, counter: u64) -> RingPart {
+    fn given(giver: &Identity, prefix: Ipv4Net, owner: PeerId, counter: u64) -> RingBlock {
         let mut part = part(owner, counter);
         let signature = giver.sign(&part.signed_bytes(prefix, giver.peer_id())).0.to_vec();
-        part.gift = Some(Gift { giver: giver.peer_id(), signature });
+        part.gift = Some(TransferProof { giver: giver.peer_id(), signature });
         part
     }
 

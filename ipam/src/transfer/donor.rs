@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{PeerId, Version};
 
 use crate::effect::Decision;
@@ -148,7 +148,7 @@ pub(super) fn donate(
     let FreeBlock { parent, prefix } = block;
     let Some(held) = view.snapshot.parts.get(&parent) else { return };
     let version = next_version(view, held.part.version);
-    let part = sign_entry(view, prefix, RingPart { version, owner: to, gift: None, ..held.part.clone() });
+    let part = sign_entry(view, prefix, RingBlock { version, owner: to, gift: None, ..held.part.clone() });
     out.changes.push(Change::DropPart(parent));
     keep_pieces(view, &without(parent, prefix), held, out);
     out.put_block(prefix, part, BlockState::Given { request, round, acknowledged: false });

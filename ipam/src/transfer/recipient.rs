@@ -1,7 +1,7 @@
 //! The recipient's rules for accepting or declining a transfer.
 
 use ipnet::Ipv4Net;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Order, PeerId, Version};
 
 use crate::effect::Decision;
@@ -44,7 +44,7 @@ pub(crate) fn decline_offers(view: &View<'_>, offers: Vec<Offer>, out: &mut Deci
         let is_owned = view.ring.held().within(transfer.prefix).iter().any(|(_, known)| known.peer == view.me);
         if !is_owned && is_acceptable(view, &transfer) {
             let (epoch, version) = decline_marker(transfer.order());
-            let part = RingPart { epoch, version, owner: donor, gift: None, ..transfer.part };
+            let part = RingBlock { epoch, version, owner: donor, gift: None, ..transfer.part };
             out.put_block(transfer.prefix, part, BlockState::Overtaken);
         }
     }

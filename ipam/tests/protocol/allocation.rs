@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use meshwork_ipam::{BlockState, Change, Claim, HeldBlock, LeaseError, LeaseRequest, Pools, StatusState, node_prefix6};
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Incarnation, Version};
 
 use crate::lossless::LosslessMesh;
@@ -16,7 +16,7 @@ fn reclaimed_addresses_are_leased_last_and_from_the_top() {
     let version = Version { incarnation: Incarnation(1), counter: 1 };
     let (me, ring) = (node.id(0), [7; 16]);
     let part = |prefix: &str, epoch| {
-        let part = RingPart { ring, epoch, version, owner: me, gift: None };
+        let part = RingBlock { ring, epoch, version, owner: me, gift: None };
         Change::PutPart { prefix: prefix.parse().unwrap(), held: HeldBlock { part, holding: BlockState::Owned } }
     };
     node.restart(0, &[part("10.0.0.0/30", 1), part("10.0.0.8/30", 0)]);

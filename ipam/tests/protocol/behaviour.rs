@@ -10,7 +10,7 @@ use meshwork_ipam::{
     Config, Effect, Init, Input, Ipam, Lease, LeaseRequest, Member, NODE_SANDBOX, Origin, RestoreError, Snapshot,
     StatusState, node_prefix6,
 };
-use meshwork_wire::record::{DeedRecord, Ranges, RingPart};
+use meshwork_wire::record::{Ranges, RingBlock, WitnessSetRecord};
 use meshwork_wire::{Incarnation, MemberState, PeerId, Version};
 
 use crate::mesh::World;
@@ -188,7 +188,7 @@ fn a_new_node_stays_out_while_a_member_has_an_overlapping_range() {
     let mut new = SingleNode::new("10.0.0.0/24", Init::Auto { has_peers: false });
     let owns = |peer: PeerId, range: &str| {
         let version = Version { incarnation: Incarnation(1), counter: 1 };
-        let part = RingPart { ring: [9; 16], epoch: 0, version, owner: peer, gift: None };
+        let part = RingBlock { ring: [9; 16], epoch: 0, version, owner: peer, gift: None };
         Input::RingEntries { origin: peer, parts: vec![(range.parse().unwrap(), part)] }
     };
     let met = |range: &str| {
@@ -198,7 +198,7 @@ fn a_new_node_stays_out_while_a_member_has_an_overlapping_range() {
             free: None,
             ranges: Some(Ranges { v4: range.parse().unwrap(), v6: "fd4d:6573:6877::/48".parse().unwrap() }),
             own6: None,
-            deed: DeedRecord::default(),
+            deed: WitnessSetRecord::default(),
             removals: BTreeMap::new(),
         };
         Input::Members(BTreeMap::from([(PeerId([9; 16]), member)]))
@@ -412,7 +412,7 @@ fn a_rolled_back_node_stops_leasing_and_restores_published_leases() {
     assert_eq!(single.ask("new", None), Err("waits"));
     assert_eq!(last(single.ask("kept", None)), 1);
     assert_eq!(single.ipam.status().state, StatusState::Waiting);
-    single.input(Input::Former { parts, pods, deed: DeedRecord::default() });
+    single.input(Input::Former { parts, pods, deed: WitnessSetRecord::default() });
     assert_eq!(single.ask("newer", None), Err("waits"), "leasing needs a restart");
 
     single.ipam = Ipam::restore(config("10.0.0.0/24", Init::Seed), single.disk.clone(), single.now).unwrap();
@@ -443,7 +443,7 @@ fn a_new_lease_wins_over_one_of_a_lost_incarnation() {
     single.input(Input::Tick);
     assert_eq!(last(single.ask("new", None)), 2);
     single.input(Input::Outranked);
-    single.input(Input::Former { parts: Vec::new(), pods, deed: DeedRecord::default() });
+    single.input(Input::Former { parts: Vec::new(), pods, deed: WitnessSetRecord::default() });
     let leased: Vec<&str> = single.ipam.leases().map(|lease| lease.name.sandbox.as_str()).collect();
     assert_eq!(leased, ["kept", "new"]);
 }
@@ -456,7 +456,7 @@ fn a_duplicated_node_recovers_at_a_higher_incarnation() {
     let mut copied = held.part.clone();
     copied.version = Version { incarnation: Incarnation(8), counter: 3 };
     single.input(Input::Outranked);
-    single.input(Input::Former { parts: vec![(whole, copied)], pods: Vec::new(), deed: DeedRecord::default() });
+    single.input(Input::Former { parts: vec![(whole, copied)], pods: Vec::new(), deed: WitnessSetRecord::default() });
     single.now += MINUTE;
     assert_eq!(single.ask("new", None), Err("waits"));
     let effects = single.input(Input::Above(Incarnation(9)));
@@ -481,7 +481,7 @@ fn a_rolled_back_node_restores_published_transfers() {
     single.input(Input::Former {
         parts: vec![(whole, held.part), (half, given)],
         pods: Vec::new(),
-        deed: DeedRecord::default(),
+        deed: WitnessSetRecord::default(),
     });
     single.ipam = Ipam::restore(config("10.0.0.0/24", Init::Seed), single.disk.clone(), single.now).unwrap();
     single.input(Input::Started);

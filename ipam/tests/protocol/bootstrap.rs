@@ -11,7 +11,7 @@ use meshwork_identity::Identity;
 use meshwork_ipam::{
     Change, Config, Decision, Effect, FirstEntry, Init, Input, Ipam, Member, Message, Snapshot, Status, StatusState,
 };
-use meshwork_wire::record::{DeedRecord, Ranges, RingPart, SeedsRecord};
+use meshwork_wire::record::{Ranges, RingBlock, SeedsRecord, WitnessSetRecord};
 use meshwork_wire::{Incarnation, MemberState, PeerId};
 
 use crate::mesh::random::{schedules, seed};
@@ -34,8 +34,8 @@ struct Node {
     disk: Snapshot,
     ipam: Option<Ipam>,
     side: usize,
-    parts: BTreeMap<Ipv4Net, RingPart>,
-    deed: DeedRecord,
+    parts: BTreeMap<Ipv4Net, RingBlock>,
+    deed: WitnessSetRecord,
     seeds: Option<SeedsRecord>,
 }
 
@@ -65,7 +65,7 @@ impl World {
             ipam: None,
             side: 0,
             parts: BTreeMap::new(),
-            deed: DeedRecord::default(),
+            deed: WitnessSetRecord::default(),
             seeds: None,
         };
         Self {

@@ -7,7 +7,7 @@ use meshwork_ipam::{
     Ballot, Block, BlockRequest, BlockState, Change, HeldBlock, Input, LocalRecord, MAX_MESSAGE, Message,
     OwnershipRecord, Promise, Receipt, StatusState, Transfer,
 };
-use meshwork_wire::record::{Gift, RingPart};
+use meshwork_wire::record::{RingBlock, TransferProof};
 use meshwork_wire::{Incarnation, Order, PeerId, Version, frame};
 
 use crate::lossless::LosslessMesh;
@@ -24,8 +24,8 @@ fn parts(range: std::ops::Range<u32>) -> impl Iterator<Item = Ipv4Net> {
     range.map(|number| Ipv4Net::new((0x0a00_0000 + 16 * number).into(), 29).unwrap())
 }
 
-fn part(owner: PeerId) -> RingPart {
-    RingPart { ring: RING, epoch: 0, version: VERSION, owner, gift: None }
+fn part(owner: PeerId) -> RingBlock {
+    RingBlock { ring: RING, epoch: 0, version: VERSION, owner, gift: None }
 }
 
 /// Three nodes, of which the first has `owned` blocks and `given` transfers that will be refused.
@@ -48,7 +48,7 @@ fn with_blocks(owned: u32, given: u32) -> LosslessMesh {
         taken: Vec::new(),
     };
     let put =
-        |prefix, part: &RingPart, holding| Change::PutPart { prefix, held: HeldBlock { part: part.clone(), holding } };
+        |prefix, part: &RingBlock, holding| Change::PutPart { prefix, held: HeldBlock { part: part.clone(), holding } };
     let open = || BlockState::Given { request: Version::default(), round, acknowledged: false };
     let owned = parts(0..owned).map(|prefix| put(prefix, &mine, BlockState::Owned));
     let given = deed.given.iter().map(|gift| put(gift.prefix, &gift.part, open()));
@@ -69,8 +69,8 @@ fn the_largest_record_fits_in_a_message() {
     let (peer, counter) = (PeerId([9; 16]), 1 << 20);
     let version = Version { incarnation: Incarnation(counter), counter };
     let order = Order { epoch: 1000, version, peer };
-    let gift = Some(Gift { giver: peer, signature: vec![9; 64] });
-    let part = RingPart { ring: RING, epoch: 1000, version, owner: peer, gift };
+    let gift = Some(TransferProof { giver: peer, signature: vec![9; 64] });
+    let part = RingBlock { ring: RING, epoch: 1000, version, owner: peer, gift };
     let deed = OwnershipRecord {
         ballot: Ballot { round: 1 << 20, writer: peer },
         write: counter,
@@ -80,7 +80,7 @@ fn the_largest_record_fits_in_a_message() {
         given: parts(0..24).map(|prefix| Transfer { prefix, part: part.clone(), round: 1000 }).collect(),
         taken: parts(0..64).map(|prefix| Receipt { prefix, order, giver: peer }).collect(),
     };
-    let untold = parts(0..32).map(|prefix| (prefix, RingPart { gift: None, ..part.clone() })).collect();
+    let untold = parts(0..32).map(|prefix| (prefix, RingBlock { gift: None, ..part.clone() })).collect();
     let testimony =
         Promise { deed: Some(deed), is_fresh: true, is_proven: true, silence: 1 << 30, ring: Some(u64::MAX), untold };
     let message = Message::Testimony { ward: peer, ballot: Ballot { round: 1 << 20, writer: peer }, testimony };
@@ -145,7 +145,7 @@ fn a_declined_transfer_returns_to_its_donor_permanently() {
 
     // Losing a block to a peer makes room.
     let (other, prefix) = (mesh.id(2), parts(0..1).next().unwrap());
-    mesh.input(0, Input::RingEntries { origin: other, parts: vec![(prefix, RingPart { epoch: 1, ..part(other) })] });
+    mesh.input(0, Input::RingEntries { origin: other, parts: vec![(prefix, RingBlock { epoch: 1, ..part(other) })] });
     let (from, message) = (mesh.id(1), mesh.offer.clone().unwrap());
     mesh.input(0, Input::Message { from, message });
     (0..3).for_each(|_| mesh.advance(SECOND));

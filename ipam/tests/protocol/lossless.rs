@@ -11,7 +11,7 @@ use meshwork_ipam::{
     BlockState, Change, Config, Effect, Init, Input, Ipam, LeaseError, LeaseRequest, LeaveError, Member, Message,
     Snapshot,
 };
-use meshwork_wire::record::{DeedRecord, Ranges, RingPart};
+use meshwork_wire::record::{Ranges, RingBlock, WitnessSetRecord};
 use meshwork_wire::{Incarnation, MemberState, PeerId};
 
 /// Limit on deliveries per input.
@@ -21,8 +21,8 @@ pub struct Node {
     identity: Arc<Identity>,
     pub ipam: Ipam,
     disk: Snapshot,
-    published: BTreeMap<Ipv4Net, RingPart>,
-    deed: DeedRecord,
+    published: BTreeMap<Ipv4Net, RingBlock>,
+    deed: WitnessSetRecord,
 }
 
 pub struct LosslessMesh {
@@ -57,7 +57,7 @@ impl LosslessMesh {
             let identity = Arc::new(Identity::from_seed([number + 1; 32]));
             let disk = Snapshot::default();
             let ipam = Ipam::restore(config(range, &identity, number == 0), disk.clone(), now).unwrap();
-            Node { identity, ipam, disk, published: BTreeMap::new(), deed: DeedRecord::default() }
+            Node { identity, ipam, disk, published: BTreeMap::new(), deed: WitnessSetRecord::default() }
         };
         let (nodes, messages, answers) = ((0..count).map(node).collect(), VecDeque::new(), BTreeMap::new());
         let (gossip_due, liar, dead, transfers, offer, left, tokens) = (true, None, None, 0, None, None, 0);

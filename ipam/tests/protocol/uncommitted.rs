@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Init, Input, Message, Promise};
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 
 use crate::mesh::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Restarts node 1, whose only witness claims one of its blocks in a promise.
-fn restart_with_claim(world: &mut World, is_proven: bool) -> (Ipv4Net, RingPart) {
+fn restart_with_claim(world: &mut World, is_proven: bool) -> (Ipv4Net, RingBlock) {
     world.run_for(10);
     let (witness, node) = (world.id(0), world.id(1));
     let prefix = world.ipam(1).parts_of(node)[0];
@@ -19,7 +19,7 @@ fn restart_with_claim(world: &mut World, is_proven: bool) -> (Ipv4Net, RingPart)
     world.power_off(1);
     world.start(1);
 
-    let part = RingPart { epoch: known.epoch + 2, owner: witness, gift: None, ..known };
+    let part = RingBlock { epoch: known.epoch + 2, owner: witness, gift: None, ..known };
     let untold = vec![(prefix, part.clone())];
     let testimony = Promise { deed: None, is_fresh: true, is_proven, silence: 0, ring: None, untold };
     let prepared = world.sent_to(0).find_map(|message| match message {

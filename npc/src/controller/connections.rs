@@ -13,7 +13,7 @@ use meshwork_npc::packet::protocol;
 use meshwork_npc::policy::Direction;
 use meshwork_npc::ruleset::Ruleset;
 use meshwork_npc::script::{cut, cut_elements};
-use meshwork_sys::netlink::{Netlink, TrackedConnection, forget_connections, tracked_connections};
+use meshwork_sys::netlink::{Netlink, TrackedConnection, delete_connections, tracked_connections};
 
 use super::State;
 use super::enforcer::Enforcer;
@@ -70,7 +70,7 @@ pub(super) fn terminate_denied(rules: &ConnectionFilter, enforcer: &mut Enforcer
     }
     let refused = if lifted || !forbidden.is_empty() { enforcer.sync_blocked() } else { Ok(()) };
     // Delete the conntrack entries even if blocking failed.
-    let forgotten = forget_connections(&forbidden);
+    let forgotten = delete_connections(&forbidden);
     refused.and(forgotten)
 }
 

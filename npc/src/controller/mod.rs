@@ -37,7 +37,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use meshwork_api::client::Client;
 use meshwork_api::policy::controller_socket;
-use meshwork_api::policy::{LabelExchange, PodsWait, PolicyWait, StandingRules};
+use meshwork_api::policy::{InstalledRules, LabelExchange, PodsWait, PolicyWait};
 use meshwork_kubernetes::{DiskCache, Health, Monitor, Server};
 use meshwork_npc::directory::{Diagnostic, Snapshot};
 use meshwork_npc::manifest::Object;
@@ -220,7 +220,7 @@ fn enqueue(updates: &SyncSender<Update>, reported: Update) -> ControlFlow<()> {
 /// Removes all rules. Deregisters from the daemon first, so that new pods do not wait for rules.
 fn purge(client: &Client) -> Result<(), ControllerError> {
     let reported =
-        client.post::<_, PodsWait>("/v1/policy/links", &StandingRules { leaves: true, ..StandingRules::default() });
+        client.post::<_, PodsWait>("/v1/policy/links", &InstalledRules { leaves: true, ..InstalledRules::default() });
     if let Err(error) = reported {
         tracing::warn!(%error, "cannot deregister from meshd, so new pods may keep waiting for rules; run meshd with --policy-wait none");
     }
@@ -369,7 +369,7 @@ impl Controller {
     /// Sends the links that have rules, and the label exchange, to the daemon.
     fn report_links(&mut self) -> bool {
         let links = self.ready_links.iter().cloned().collect();
-        let reported = StandingRules { links, leaves: false, labels: self.labels.clone() };
+        let reported = InstalledRules { links, leaves: false, labels: self.labels.clone() };
         match self.client.post::<_, PodsWait>("/v1/policy/links", &reported) {
             Ok(PodsWait { wait }) => {
                 (self.needs_report, self.wait) = (false, wait);

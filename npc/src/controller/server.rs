@@ -14,7 +14,9 @@ use axum::{Json, Router};
 use futures_util::stream::unfold;
 use meshwork_api::client::Client;
 use meshwork_api::model::{ErrorBody, ErrorDetail, Path, Paths, Status};
-use meshwork_api::policy::{GroupLink, GroupQuestion, GroupQuestions, GroupVerdicts, PolicyList, controller_socket};
+use meshwork_api::policy::{
+    MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyList, controller_socket,
+};
 use meshwork_api::socket;
 use meshwork_npc::packet::protocol;
 use meshwork_npc::policy::Direction;
@@ -117,8 +119,8 @@ fn path(daemon: PathBuf, node: &str) -> Option<String> {
 /// Evaluates multicast against the installed rules. The peer is the group for egress and the sender for ingress.
 async fn evaluate_multicast(
     Extract(services): Extract<Services>,
-    Json(GroupQuestions { links, questions }): Json<GroupQuestions>,
-) -> Json<GroupVerdicts> {
+    Json(MulticastQueries { links, questions }): Json<MulticastQueries>,
+) -> Json<MulticastVerdicts> {
     let (installed, revision) = {
         let state = services.shared.lock();
         (Arc::clone(&state.installed), state.revision)
@@ -126,16 +128,16 @@ async fn evaluate_multicast(
     let links = links.into_iter().filter_map(|link| {
         let rules = installed.links.get(&link)?;
         let is_free = |direction| rules.chain(direction).is_none();
-        Some(GroupLink { sends: is_free(Direction::Egress), hears: is_free(Direction::Ingress), link })
+        Some(MulticastExemption { sends: is_free(Direction::Egress), hears: is_free(Direction::Ingress), link })
     });
     let links = links.collect();
     let allowed = questions.into_iter().map(|question| {
-        let GroupQuestion { link, receives, source, group, .. } = question;
+        let MulticastQuery { link, receives, source, group, .. } = question;
         let service = question.protocol.and_then(protocol).zip(question.port);
         let direction = if receives { Direction::Ingress } else { Direction::Egress };
         installed.allows(&link, direction, &Connection { from: source, to: group, service })
     });
-    Json(GroupVerdicts { revision, links, allowed: allowed.collect() })
+    Json(MulticastVerdicts { revision, links, allowed: allowed.collect() })
 }
 
 /// Streams drops as newline-delimited JSON until the client disconnects.

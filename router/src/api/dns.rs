@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use meshwork_api::dns::{Answer, Answers, NameChange, NameEntry, Names};
+use meshwork_api::dns::{Answer, Answers, DnsRecord, DnsRecordChange, DnsRecords};
 use meshwork_api::model::API_VERSION;
 use meshwork_dns::{Dns, WireName};
 use meshwork_wire::record::NameData;
@@ -36,11 +36,11 @@ fn server(services: &Services) -> Result<&Arc<Dns>, ApiError> {
     services.dns.as_ref().ok_or_else(off)
 }
 
-pub(super) async fn list(State(services): State<Services>) -> Result<Json<Names>, ApiError> {
+pub(super) async fn list(State(services): State<Services>) -> Result<Json<DnsRecords>, ApiError> {
     let book = server(&services)?.book();
     let (domain, listed) = book.read(|zones| (zones.mesh.domain().to_string(), zones.mesh.list()));
     let origins = services.node.nicknames(listed.iter().map(|listed| listed.origin).collect()).await?;
-    let entries = listed.into_iter().zip(origins).map(|(listed, origin)| NameEntry {
+    let entries = listed.into_iter().zip(origins).map(|(listed, origin)| DnsRecord {
         name: listed.name,
         kind: listed.kind.to_owned(),
         data: listed.data,
@@ -48,7 +48,7 @@ pub(super) async fn list(State(services): State<Services>) -> Result<Json<Names>
         origin_id: listed.origin,
         given: listed.is_given,
     });
-    Ok(Json(Names { api: API_VERSION, domain, entries: entries.collect() }))
+    Ok(Json(DnsRecords { api: API_VERSION, domain, entries: entries.collect() }))
 }
 
 /// What to look up.
@@ -77,8 +77,8 @@ pub(super) async fn lookup(
 
 pub(super) async fn add(
     State(services): State<Services>,
-    body: Body<NameChange>,
-) -> Result<Json<NameChange>, ApiError> {
+    body: Body<DnsRecordChange>,
+) -> Result<Json<DnsRecordChange>, ApiError> {
     let Json(mut change) = read(body)?;
     let domain = server(&services)?.domain();
     let name = relative(&change.name, domain)?;
@@ -114,8 +114,8 @@ pub(super) async fn add(
 
 pub(super) async fn remove(
     State(services): State<Services>,
-    body: Body<NameChange>,
-) -> Result<Json<NameChange>, ApiError> {
+    body: Body<DnsRecordChange>,
+) -> Result<Json<DnsRecordChange>, ApiError> {
     let Json(change) = read(body)?;
     let dns = server(&services)?;
     let (name, data) = (relative(&change.name, dns.domain())?, data(&change, dns.domain())?);
@@ -170,7 +170,7 @@ fn target(text: &str, domain: &WireName) -> Result<String, ApiError> {
     Ok(name.to_string())
 }
 
-fn data(change: &NameChange, domain: &WireName) -> Result<Option<NameData>, ApiError> {
+fn data(change: &DnsRecordChange, domain: &WireName) -> Result<Option<NameData>, ApiError> {
     let Some(text) = &change.data else { return Ok(None) };
     let kind = change.kind.as_deref().map(str::to_ascii_uppercase);
     let wrong = || {
@@ -210,8 +210,8 @@ fn data(change: &NameChange, domain: &WireName) -> Result<Option<NameData>, ApiE
 mod tests {
     use super::*;
 
-    fn change(kind: Option<&str>, data: &str) -> NameChange {
-        NameChange { name: "a".into(), kind: kind.map(str::to_owned), data: Some(data.to_owned()), ttl_s: None }
+    fn change(kind: Option<&str>, data: &str) -> DnsRecordChange {
+        DnsRecordChange { name: "a".into(), kind: kind.map(str::to_owned), data: Some(data.to_owned()), ttl_s: None }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use meshwork_dns::{MetricsSnapshot, TIMES_US};
+use meshwork_dns::{LATENCY_BUCKETS_US, MetricsSnapshot};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -22,7 +22,7 @@ struct Latency(MetricsSnapshot);
 
 impl EncodeMetric for Latency {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = TIMES_US.iter().map(|bound| *bound as f64 / 1e6).chain([f64::MAX]);
+        let bounds = LATENCY_BUCKETS_US.iter().map(|bound| *bound as f64 / 1e6).chain([f64::MAX]);
         let buckets: Vec<(f64, u64)> = bounds.zip(self.0.times.iter().copied()).collect();
         encoder.encode_histogram::<NoLabelSet>(self.0.time.as_secs_f64(), self.0.times.iter().sum(), &buckets, None)
     }

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use meshwork_api::check::{Check, GoneLease, Reclaim, Reclaimed};
+use meshwork_api::check::{Check, OrphanedLease, Reclaim, Reclaimed};
 use meshwork_api::model::API_VERSION;
 
 use super::Services;
@@ -28,7 +28,7 @@ pub(super) async fn reclaim(
     let Json(Reclaim { dry_run }) = read(body)?;
     let gone = sandboxes::reclaim(&services.allocator, &services.node, dry_run).await;
     let gone = gone.map_err(|error| kernel_error(&error))?;
-    let leases = gone.into_iter().map(|(lease, reason)| GoneLease {
+    let leases = gone.into_iter().map(|(lease, reason)| OrphanedLease {
         sandbox: lease.name.sandbox.clone(),
         interface: lease.name.interface.clone(),
         who: describe_lease(&lease),

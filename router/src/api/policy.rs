@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use meshwork_api::policy::{PodsWait, SharedLabels, StandingRules};
+use meshwork_api::policy::{InstalledRules, PodsWait, SharedLabels};
 use meshwork_state::Switch;
 use tokio::net::UnixStream;
 
@@ -27,9 +27,9 @@ impl From<NoRules> for ApiError {
 /// `POST /v1/policy/links`
 pub(super) async fn links(
     State(services): State<Services>,
-    body: Body<StandingRules>,
+    body: Body<InstalledRules>,
 ) -> Result<Json<PodsWait>, ApiError> {
-    let Json(StandingRules { links, leaves, labels }) = read(body)?;
+    let Json(InstalledRules { links, leaves, labels }) = read(body)?;
     if services.policy.is_registered() == leaves {
         let remembered = services.store().save(Update::Switch(Switch::PolicyController, !leaves)).await;
         remembered.map_err(|error| not_saved(&error, "nothing was changed; try again"))?;

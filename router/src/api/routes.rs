@@ -9,8 +9,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model::{
-    API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, Ipam, LogFilter, MeshLinks,
-    Multicast, Paths, Peers, Removal, Removed, RevokedCluster, Seal, Status, Target as TargetModel, VersionInfo,
+    API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, ForceEncryption, Ipam, LogFilter,
+    MeshLinks, Multicast, Paths, Peers, Removal, Removed, RevokedCluster, Status, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
 use meshwork_ipam::Input;
@@ -224,8 +224,11 @@ async fn forget(State(services): State<Services>, body: Body<TargetModel>) -> Re
     }
 }
 
-async fn force_encryption(State(services): State<Services>, body: Body<Seal>) -> Result<Json<Done>, ApiError> {
-    let Json(Seal { peer, sealed }) = read(body)?;
+async fn force_encryption(
+    State(services): State<Services>,
+    body: Body<ForceEncryption>,
+) -> Result<Json<Done>, ApiError> {
+    let Json(ForceEncryption { peer, sealed }) = read(body)?;
     services.node.force_encryption(peer, sealed).await??;
     Ok(Json(Done {}))
 }

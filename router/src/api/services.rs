@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use meshwork_api::model::Done;
-use meshwork_api::service::{HostOffer, HostOffered, Offer, Services as SharedServices};
+use meshwork_api::service::{HostExport, HostExported, ServiceExports, Services as SharedServices};
 use meshwork_dns::zones::services::DOMAIN;
 
 use super::Services;
@@ -37,8 +37,11 @@ pub(super) async fn list(State(services): State<Services>) -> Result<Json<Shared
     Ok(Json(services.node.shared_services().await?))
 }
 
-pub(super) async fn export(State(services): State<Services>, body: Body<Offer>) -> Result<Json<Done>, ApiError> {
-    let Json(Offer { source, services: offered }) = read(body)?;
+pub(super) async fn export(
+    State(services): State<Services>,
+    body: Body<ServiceExports>,
+) -> Result<Json<Done>, ApiError> {
+    let Json(ServiceExports { source, services: offered }) = read(body)?;
     let offered = services.node.set_exports(source.clone(), offered).await??;
     let remembered = services.store().save(Update::Exports(source, offered)).await;
     remembered.map_err(|error| not_saved(&error, NOT_SAVED))?;
@@ -47,9 +50,9 @@ pub(super) async fn export(State(services): State<Services>, body: Body<Offer>) 
 
 pub(super) async fn export_from_host(
     State(services): State<Services>,
-    body: Body<HostOffer>,
-) -> Result<Json<HostOffered>, ApiError> {
-    let Json(HostOffer { service, record }) = read(body)?;
+    body: Body<HostExport>,
+) -> Result<Json<HostExported>, ApiError> {
+    let Json(HostExport { service, record }) = read(body)?;
     let name = format!("{}.{}.svc.{DOMAIN}", service.name, service.namespace);
     let mut endpoints = record.iter().flat_map(|record| &record.endpoints);
     let by_host = endpoints.any(|endpoint| endpoint.addresses.is_empty());
@@ -59,5 +62,5 @@ pub(super) async fn export_from_host(
     };
     let remembered = services.store().save(Update::Exports(HOST.to_owned(), offered)).await;
     remembered.map_err(|error| not_saved(&error, NOT_SAVED))?;
-    Ok(Json(HostOffered { name, hidden: by_host && services.node.is_hidden().await? }))
+    Ok(Json(HostExported { name, hidden: by_host && services.node.is_hidden().await? }))
 }

@@ -26,14 +26,14 @@ use std::time::Instant;
 use meshwork_api::policy::controller_socket;
 use meshwork_dns::Dns;
 use meshwork_identity::{Identity, Secrets};
-use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, take_ranges};
+use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
 use meshwork_state::NodeState;
 use meshwork_supervisor as supervisor;
 use meshwork_sys::netlink::Netlink;
 use meshwork_sys::nft;
-use meshwork_sys::process::raise_descriptors;
+use meshwork_sys::process::raise_open_file_limit;
 use meshwork_sys::tun::{Tun, TunOptions};
-use meshwork_tunnel::{GroupTerms, RelayTerms, SeekRelays, Tunnel, TunnelConfig};
+use meshwork_tunnel::{MulticastConfig, RelayConfig, SeekRelays, Tunnel, TunnelConfig};
 use meshwork_wire::record::Ranges;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
@@ -105,7 +105,7 @@ pub fn main_with(Settings { flags, log_format, host, recovery }: Settings) -> Re
     // Checks that nftables works. Without it, nothing stops packets from leaving unencrypted.
     nft::list_table("inet", guard::TABLE_NAME)?;
     supervisor::install();
-    match raise_descriptors() {
+    match raise_open_file_limit() {
         Ok(limit) => tracing::debug!(limit, "raised the open file limit"),
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
@@ -234,7 +234,7 @@ async fn assemble(
     (settings, recovery): (&HostSettings, &RecoverySettings),
     host: Host,
     carrier: Carrier,
-    (seek, groups): (SeekRelays, Option<GroupTerms>),
+    (seek, groups): (SeekRelays, Option<MulticastConfig>),
     link_events: mpsc::Sender<LinkEvent>,
     address_events: mpsc::UnboundedSender<AddressEvent>,
 ) -> Result<Parts, StartError> {
@@ -255,7 +255,7 @@ async fn assemble(
         incarnation: run.incarnation,
         prefers_aes,
         inner_mtu: mtu,
-        relaying: RelayTerms { limit: u64::from(config.relay_limit) * BYTES_PER_MBIT, seek: Some(seek) },
+        relaying: RelayConfig { limit: u64::from(config.relay_limit) * BYTES_PER_MBIT, seek: Some(seek) },
         groups,
     };
     disk_reserve::replenish(&config.state_dir);
@@ -383,7 +383,7 @@ fn restore(config: &Config, host: &Host) -> Result<Ipam, StartError> {
         resumed: host.resumed,
     };
     let mut snapshot = host.state.load()?;
-    let ranges = take_ranges(Ranges { v4: config.range4, v6: config.range6 }, &snapshot)?;
+    let ranges = configure_ranges(Ranges { v4: config.range4, v6: config.range6 }, &snapshot)?;
     host.state.commit(&ranges)?;
     snapshot.apply(&ranges);
     Ok(Ipam::restore(ipam, snapshot, Instant::now())?)

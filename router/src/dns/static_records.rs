@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use meshwork_gossip::{Full, Gossip};
+use meshwork_gossip::{Gossip, PublishError};
 use meshwork_ipam::Leases;
 use meshwork_wire::record::{NameData, NameOwner, NameRecord, Names, Pods};
 
@@ -21,7 +21,7 @@ pub enum StaticRecordError {
     NotAlone(String),
     /// The gossip quota is full.
     #[error("cannot publish more DNS records from this node: {0}")]
-    Full(#[from] Full),
+    Full(#[from] PublishError),
 }
 
 pub(crate) struct StaticRecords(BTreeMap<String, Vec<NameRecord>>);

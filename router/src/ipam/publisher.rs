@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use meshwork_gossip::limits::MAX_ORIGIN;
-use meshwork_gossip::{Full, Gossip};
+use meshwork_gossip::{Gossip, PublishError};
 use meshwork_ipam::{Effect, FirstEntry, Leases};
 use meshwork_wire::frame;
 use meshwork_wire::record::{FreeSpace, PodKey, Pods, Removals, Ring, Seeds, WitnessSets};
@@ -32,7 +32,7 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn apply(&mut self, now: Instant, gossip: &mut Gossip, effect: Effect) -> Option<Output> {
-        let check = |published: Result<(), Full>| {
+        let check = |published: Result<(), PublishError>| {
             if let Err(error) = published {
                 tracing::error!(%error, "failed to publish an IPAM entry");
             }
@@ -89,13 +89,15 @@ impl Publisher {
         while let Some(key) = self.unpublished.pop_first() {
             let Some(lease) = leases.get(&key) else { continue };
             let has_room = gossip.own_bytes() <= POD_QUOTA || make_room(gossip);
-            match if has_room { gossip.put::<Pods>(now, &key, &lease.pod) } else { Err(Full::Origin) } {
+            match if has_room { gossip.put::<Pods>(now, &key, &lease.pod) } else { Err(PublishError::Origin) } {
                 Ok(()) => {}
-                Err(Full::Origin) => {
+                Err(PublishError::Origin) => {
                     self.unpublished.insert(key);
                     return;
                 }
-                Err(error @ Full::Entry) => tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod"),
+                Err(error @ PublishError::Entry) => {
+                    tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod")
+                }
             }
         }
     }

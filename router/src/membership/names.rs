@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use meshwork_wire::PeerId;
-use meshwork_wire::record::Deeds;
+use meshwork_wire::record::WitnessSets;
 
 use super::Mesh;
 
@@ -53,7 +53,7 @@ pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, Nam
         NameError::Unknown(_) => {
             let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
             // A database from an older release has the witnesses' ids, but no names.
-            let witnesses = mesh.gossip().entries::<Deeds>().flat_map(|(_, (), record)| record.witnesses);
+            let witnesses = mesh.gossip().entries::<WitnessSets>().flat_map(|(_, (), record)| record.witnesses);
             resolve(name, witnesses.map(|id| (id, ["", ""])).chain([own]))
         }
         NameError::Ambiguous { among, .. } => {

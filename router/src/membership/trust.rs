@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Gossip;
-use meshwork_identity::voucher::{self, Standing};
+use meshwork_identity::authenticator::{self, Membership};
 use meshwork_identity::{KeyId, Secrets};
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{AffiliationRecord, Affiliations, RevocationRecord, Revocations};
@@ -47,19 +47,19 @@ pub(crate) struct Trust {
 pub(crate) struct Refusal {
     pub(super) nickname: String,
     pub(super) cluster: String,
-    standing: Standing,
+    standing: Membership,
 }
 
 impl Refusal {
     /// Whether the peer holds the secret of one cluster and claims another.
     pub(crate) fn is_wrong_cluster(&self) -> bool {
-        matches!(self.standing, Standing::OfAnother(_))
+        matches!(self.standing, Membership::OfAnother(_))
     }
 
     pub(crate) fn reason(&self) -> String {
         let claimed = &self.cluster;
         match &self.standing {
-            Standing::OfAnother(actual) => format!(
+            Membership::OfAnother(actual) => format!(
                 "it has the secret of cluster {actual} but claims to be in cluster {claimed}; start it with --cluster \
                  {actual}, or give it the secret of its own cluster"
             ),
@@ -107,13 +107,13 @@ impl Trust {
             Some(known) => (known.revision, known.is_cut) < (record.revision, record.is_cut),
             None => self.revocations.len() < MAX_REVOCATIONS,
         };
-        is_new && record.revision <= MAX_REVISION && voucher::is_decided(&self.secrets, cluster, record)
+        is_new && record.revision <= MAX_REVISION && authenticator::verify_revocation(&self.secrets, cluster, record)
     }
 
     /// Creates the next revocation record for a cluster.
     pub(crate) fn next_revocation(&self, cluster: &str, revoked: bool) -> RevocationRecord {
         let revision = self.revocations.get(cluster).map_or(1, |known| known.revision + 1);
-        voucher::decide(&self.secrets, cluster, revision, revoked)
+        authenticator::sign_revocation(&self.secrets, cluster, revision, revoked)
     }
 
     pub(super) fn has_mesh_secret(&self, peer: PeerId) -> bool {
@@ -160,11 +160,11 @@ impl Trust {
         let affiliation = AffiliationRecord {
             uid: config.cluster_uid.clone(),
             services: config.service_ranges.clone(),
-            vouchers: voucher::of_member(&self.secrets, &gossip.public_key(), &config.cluster),
+            vouchers: authenticator::sign_member(&self.secrets, &gossip.public_key(), &config.cluster),
         };
         let mut published = gossip.put::<Affiliations>(now, &(), &affiliation);
         for (cluster, known) in &self.revocations {
-            let record = voucher::decide(&self.secrets, cluster, known.revision, known.is_cut);
+            let record = authenticator::sign_revocation(&self.secrets, cluster, known.revision, known.is_cut);
             published = published.and(gossip.put::<Revocations>(now, cluster, &record));
         }
         if let Err(error) = published {
@@ -178,15 +178,15 @@ impl Trust {
         self.revoked_peers.remove(&peer);
         let before = self.refused.remove(&peer);
         match self.verify(gossip, peer, &record.cluster) {
-            Standing::Member(keys) => {
+            Membership::Member(keys) => {
                 if !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()) {
                     self.cluster_keys.insert(peer, keys);
                 }
             }
-            Standing::CutOff => drop(self.revoked_peers.insert(peer)),
+            Membership::CutOff => drop(self.revoked_peers.insert(peer)),
             // The peer missed a secret rotation or was excluded by it. Its blocks can still be taken over.
-            Standing::Stranger if self.secrets.clusters().next().is_none() => drop(self.revoked_peers.insert(peer)),
-            standing @ (Standing::OfAnother(_) | Standing::Stranger) => {
+            Membership::Stranger if self.secrets.clusters().next().is_none() => drop(self.revoked_peers.insert(peer)),
+            standing @ (Membership::OfAnother(_) | Membership::Stranger) => {
                 let refusal = Refusal { nickname: record.nickname.clone(), cluster: record.cluster.clone(), standing };
                 if before.is_none_or(|before| before.standing != refusal.standing) {
                     let (name, reason) = (label(peer, &record.nickname), refusal.reason());
@@ -200,13 +200,15 @@ impl Trust {
         true
     }
 
-    fn verify(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Standing {
-        let Some(member) = gossip.member(peer) else { return Standing::Member(Vec::new()) };
+    fn verify(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Membership {
+        let Some(member) = gossip.member(peer) else { return Membership::Member(Vec::new()) };
         match gossip.get::<Affiliations>(peer, &()) {
-            Some(affiliation) => voucher::judge(&self.secrets, &member.public_key, cluster, &affiliation.vouchers),
+            Some(affiliation) => {
+                authenticator::verify_member(&self.secrets, &member.public_key, cluster, &affiliation.vouchers)
+            }
             // Older versions publish no authenticators. They are admitted if only mesh secrets are in use.
-            None if self.secrets.clusters().next().is_none() => Standing::Member(Vec::new()),
-            None => Standing::Stranger,
+            None if self.secrets.clusters().next().is_none() => Membership::Member(Vec::new()),
+            None => Membership::Stranger,
         }
     }
 }

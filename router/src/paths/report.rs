@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meshwork_api::model::{API_VERSION, CandidatePath, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic};
 use meshwork_gossip::MemberState;
-use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, Relayed};
+use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, RelayStats};
 
 use super::vxlan::mac_of;
 use super::vxlan_peers::VxlanPeers;
@@ -18,7 +18,7 @@ pub(crate) fn paths(
     vxlan: &VxlanPeers,
     kernel: &KernelHealth,
     tunnel: Vec<PathStatus>,
-    relayed: Relayed,
+    relayed: RelayStats,
     mtu: u32,
 ) -> Paths {
     let routed = |peer| kernel.in_clear.get(&peer).or_else(|| kernel.left_in_clear.get(&mac_of(peer))).copied();

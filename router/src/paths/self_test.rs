@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4AddrRange};
-use meshwork_api::model::{EncryptionTestResult, PathKind, Wire};
+use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PathKind};
 
 use super::capture::{Captured, TestPacket, capture};
 use super::monitor::PathMonitor;
@@ -82,7 +82,7 @@ impl SelfTest {
         (self.is_running, self.latest) = (false, Some(outcome));
     }
 
-    pub(crate) fn report(&self) -> Option<Wire> {
+    pub(crate) fn report(&self) -> Option<EncryptionTest> {
         let Outcome { at, peer, seen, .. } = self.latest.as_ref()?;
         let (seen, reason) = match seen {
             Ok(Captured::Encrypted) => (EncryptionTestResult::Sealed, ""),
@@ -90,7 +90,7 @@ impl SelfTest {
             Ok(Captured::Nothing) => (EncryptionTestResult::Nothing, "the test packet was not captured"),
             Err(error) => (EncryptionTestResult::Nothing, error.as_str()),
         };
-        Some(Wire { seen, peer: peer.clone(), age_s: at.elapsed().as_secs_f64(), reason: reason.to_owned() })
+        Some(EncryptionTest { seen, peer: peer.clone(), age_s: at.elapsed().as_secs_f64(), reason: reason.to_owned() })
     }
 
     pub(crate) fn fault(&self) -> Option<String> {

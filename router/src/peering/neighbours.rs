@@ -7,7 +7,7 @@ use std::time::Instant;
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Event;
 use meshwork_gossip::limits::{EAGER_MESH_SIZE, MIN_LINKS};
-use meshwork_gossip::neighbours::{Caller, Choice, Held, Own, OwnLink};
+use meshwork_gossip::neighbours::{ConnectionRequest, LinkInfo, LinkManager, LocalLink, LocalLinks};
 use meshwork_wire::PeerId;
 
 use super::control::dialer::{Dialer, Due, TargetKey};
@@ -24,7 +24,7 @@ const REVIEW_BACKOFF_FACTOR: u32 = 10;
 
 pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
-    choice: Choice,
+    choice: LinkManager,
     rediscovery: Rediscovery,
     /// Never dialled, even if a peer advertises the same address.
     own_endpoints: Vec<SocketAddr>,
@@ -40,7 +40,7 @@ impl Neighbours {
     pub(super) fn new(now: Instant, me: PeerId) -> Self {
         Self {
             dialer: Dialer::default(),
-            choice: Choice::new(me, now),
+            choice: LinkManager::new(me, now),
             rediscovery: Rediscovery::new(now),
             own_endpoints: Vec::new(),
             redirects: 0,
@@ -97,9 +97,9 @@ impl Neighbours {
         let links = links.iter().filter(|(peer, _)| live.contains(peer)).map(|(peer, link)| {
             let dialled = link.sender.direction == Direction::Outbound;
             let is_configured = link.sender.caller.named || self.dialer.names(peer);
-            (peer, OwnLink { dialled, kept: is_configured && !gossip.is_overrun(peer) })
+            (peer, LocalLink { dialled, kept: is_configured && !gossip.is_overrun(peer) })
         });
-        let own = Own { links: links.collect(), trips: gossip.trips() };
+        let own = LocalLinks { links: links.collect(), trips: gossip.trips() };
         if self.choice.review(now, &mut random::number, &view, &own) {
             self.discover(now, mesh);
         }
@@ -127,13 +127,19 @@ impl Neighbours {
     }
 
     /// The targets to dial now, each with the priority that this node requests.
-    pub(super) fn poll_dials(&mut self, now: Instant, mesh: &Mesh, links: &Links) -> Vec<(TargetKey, Caller)> {
+    pub(super) fn poll_dials(
+        &mut self,
+        now: Instant,
+        mesh: &Mesh,
+        links: &Links,
+    ) -> Vec<(TargetKey, ConnectionRequest)> {
         let mut due = self.dialer.due(now, |peer| links.contains(peer));
         due.retain(|due| !self.postpone_retry(now, mesh, links, &due.key));
         let with_priority = |Due { key, insists }| {
             // A peer that is reachable anyway need not exceed its connection limit for this node.
             let is_reachable = self.dialer.leads_to(&key).is_some_and(|peer| mesh.gossip().reaches(peer));
-            let caller = Caller { named: key.member().is_none() && !is_reachable, alone: links.is_empty(), insists };
+            let caller =
+                ConnectionRequest { named: key.member().is_none() && !is_reachable, alone: links.is_empty(), insists };
             (key, caller)
         };
         due.into_iter().map(with_priority).collect()
@@ -186,7 +192,7 @@ impl Neighbours {
     pub(super) fn handle_request(&mut self, now: Instant, mesh: &Mesh, links: &Links, request: LinkRequest) {
         let LinkRequest { peer, address, caller, reply } = request;
         let is_wanted = links.contains(peer) || self.dialer.names(peer);
-        let held = links.iter().map(|(peer, link)| Held {
+        let held = links.iter().map(|(peer, link)| LinkInfo {
             peer,
             ours: self.dialer.names(peer),
             inbound: link.sender.direction == Direction::Inbound,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use meshwork_gossip::{Full, Gossip};
+use meshwork_gossip::{Gossip, PublishError};
 use meshwork_state::ExportedService;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Services as ServicesStore};
 
@@ -37,7 +37,7 @@ pub enum ExportError {
     },
     /// The node's gossip quota is full.
     #[error("cannot publish more services from this node: {0}")]
-    Full(#[from] Full),
+    Full(#[from] PublishError),
 }
 
 pub(crate) struct Exports {

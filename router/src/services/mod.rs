@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use meshwork_dns::zones::mesh::Reach;
 use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
-use meshwork_wire::service::{LONGEST_LABEL, ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
+use meshwork_wire::service::{MAX_LABEL_LEN, ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
 use meshwork_wire::{PeerId, frame};
 
 use self::ports::{MergedPorts, rearranged};
@@ -181,7 +181,7 @@ pub fn published_size(key: &ServiceKey, record: &ServiceRecord) -> usize {
 #[must_use]
 pub fn is_label(text: &str) -> bool {
     let allowed = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || matches!(letter, b'-' | b'_');
-    (1..=LONGEST_LABEL).contains(&text.len()) && text.bytes().all(allowed)
+    (1..=MAX_LABEL_LEN).contains(&text.len()) && text.bytes().all(allowed)
 }
 
 fn keep_label(text: &mut String) {

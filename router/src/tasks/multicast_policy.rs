@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meshwork_api::client::Client;
-use meshwork_api::policy::{GroupLink, GroupQuestion, GroupQuestions, GroupVerdicts, PolicyWait};
-use meshwork_tunnel::{Freedom, Question, Verdicts};
+use meshwork_api::policy::{MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyWait};
+use meshwork_tunnel::{PolicyExemption, PolicyQuery, Verdicts};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior, interval};
@@ -32,7 +32,7 @@ const MAX_BATCH: usize = 1024;
 const QUEUE_CAPACITY: usize = 256;
 
 /// The queue of policy queries from the tunnel.
-pub(crate) fn channel() -> (mpsc::Sender<Question>, mpsc::Receiver<Question>) {
+pub(crate) fn channel() -> (mpsc::Sender<PolicyQuery>, mpsc::Receiver<PolicyQuery>) {
     mpsc::channel(QUEUE_CAPACITY)
 }
 
@@ -46,7 +46,7 @@ struct VerdictCache {
 
 /// Serves policy queries until the tunnel closes the queue, which it does at once if multicast is off.
 pub(crate) async fn run(
-    mut questions: mpsc::Receiver<Question>,
+    mut questions: mpsc::Receiver<PolicyQuery>,
     policy: PolicyGate,
     controller: PathBuf,
     node: NodeHandle,
@@ -76,10 +76,10 @@ pub(crate) async fn run(
 
 /// Waits for a query, a link change or the next poll, and drains the queue. Returns `None` once it is closed.
 async fn next(
-    questions: &mut mpsc::Receiver<Question>,
+    questions: &mut mpsc::Receiver<PolicyQuery>,
     other_links: &Notify,
     polls: &mut Interval,
-) -> Option<BTreeSet<Question>> {
+) -> Option<BTreeSet<PolicyQuery>> {
     let mut queries = BTreeSet::new();
     tokio::select! {
         first = questions.recv() => {
@@ -96,13 +96,13 @@ async fn next(
 
 impl VerdictCache {
     /// Fetches verdicts for new flows, or for all flows if the rules changed. A failure keeps the cached verdicts.
-    async fn refresh(&mut self, controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<Question>) {
+    async fn refresh(&mut self, controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<PolicyQuery>) {
         let Verdicts { links: exemptions, known, .. } = &mut self.verdicts;
         exemptions.retain(|link, _| links.contains_key(link));
         known.retain(|question, _| links.contains_key(&question.link));
         let Some(mut response) = fetch(controller, links, queries).await else { return };
         if response.revision != std::mem::replace(&mut self.revision, response.revision) {
-            let all: Vec<Question> = known.keys().copied().collect();
+            let all: Vec<PolicyQuery> = known.keys().copied().collect();
             for some in all.chunks(MAX_BATCH) {
                 let Some(again) = fetch(controller, links, some.iter().copied().collect()).await else {
                     self.revision = 0;
@@ -126,15 +126,15 @@ impl VerdictCache {
 /// The controller's response to one request.
 struct Response {
     revision: u64,
-    links: BTreeMap<u32, Freedom>,
-    flows: Vec<(Question, bool)>,
+    links: BTreeMap<u32, PolicyExemption>,
+    flows: Vec<(PolicyQuery, bool)>,
 }
 
 /// Returns `None` if the request fails.
-async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<Question>) -> Option<Response> {
+async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<PolicyQuery>) -> Option<Response> {
     let named = queries.into_iter().filter_map(|question| Some((question, links.get(&question.link)?.clone())));
-    let (queries, names): (Vec<Question>, Vec<String>) = named.take(MAX_BATCH).unzip();
-    let questions = queries.iter().zip(names).map(|(question, link)| GroupQuestion {
+    let (queries, names): (Vec<PolicyQuery>, Vec<String>) = named.take(MAX_BATCH).unzip();
+    let questions = queries.iter().zip(names).map(|(question, link)| MulticastQuery {
         link,
         receives: question.receives,
         source: question.flow.source,
@@ -142,10 +142,11 @@ async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeS
         protocol: question.flow.service.map(|(protocol, _)| protocol),
         port: question.flow.service.map(|(_, port)| port),
     });
-    let request = GroupQuestions { links: links.values().cloned().collect(), questions: questions.collect() };
+    let request = MulticastQueries { links: links.values().cloned().collect(), questions: questions.collect() };
     let client = Client::new(controller).with_timeout(REQUEST_TIMEOUT);
-    let answered = spawn_blocking(move || client.post::<_, GroupVerdicts>("/v1/policy/groups", &request)).await.ok()?;
-    let GroupVerdicts { revision, links: reported, allowed } = match answered {
+    let answered =
+        spawn_blocking(move || client.post::<_, MulticastVerdicts>("/v1/policy/groups", &request)).await.ok()?;
+    let MulticastVerdicts { revision, links: reported, allowed } = match answered {
         Ok(response) => response,
         Err(error) => {
             tracing::debug!(%error, "failed to fetch multicast verdicts from mesh-npc");
@@ -154,8 +155,8 @@ async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeS
     };
     let index = |name: &str| links.iter().find(|(_, known)| *known == name).map(|(index, _)| *index);
     let reported = reported.into_iter().filter_map(|reported| {
-        let GroupLink { link, sends, hears } = reported;
-        Some((index(&link)?, Freedom { sends, hears }))
+        let MulticastExemption { link, sends, hears } = reported;
+        Some((index(&link)?, PolicyExemption { sends, hears }))
     });
     Some(Response { revision, links: reported.collect(), flows: queries.into_iter().zip(allowed).collect() })
 }

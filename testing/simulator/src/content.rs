@@ -7,8 +7,8 @@ use std::time::Instant;
 use ipnet::{Ipv4Net, Ipv6Net};
 use meshwork_gossip::{Gossip, PublishError};
 use meshwork_wire::record::{
-    ClearTerms, Encryption, FreeSpace, FreeSpaceRecord, Gift, PeerRecord, Peers, PodKey, PodRecord, Pods, Ranges, Ring,
-    RingPart, Store, StoreId,
+    Encryption, FreeSpace, FreeSpaceRecord, PeerRecord, Peers, PodKey, PodRecord, Pods, Ranges, Ring, RingBlock, Store,
+    StoreId, TransferProof, VxlanSettings,
 };
 use meshwork_wire::{Incarnation, PeerId, Version};
 
@@ -87,7 +87,7 @@ pub fn record(random: &mut Random, number: u32) -> PeerRecord {
         encryption: Encryption::Required,
         endpoints: vec![SocketAddr::new(underlay.into(), 6783)],
         overlay: overlay(number, 1),
-        clear: ClearTerms { port: 6784, addresses: vec![underlay.into()], trusted: Vec::new() },
+        clear: VxlanSettings { port: 6784, addresses: vec![underlay.into()], trusted: Vec::new() },
         ranges: Ranges {
             v4: Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12),
             v6: Ipv6Net::new_assert(Ipv6Addr::from_bits(0xfd4d_6573_6877 << 80), 48),
@@ -96,14 +96,14 @@ pub fn record(random: &mut Random, number: u32) -> PeerRecord {
     }
 }
 
-fn part(random: &mut Random, number: u32, owner: PeerId) -> (Ipv4Net, RingPart) {
+fn part(random: &mut Random, number: u32, owner: PeerId) -> (Ipv4Net, RingBlock) {
     let given = [random.bytes(), random.bytes()].concat();
-    let part = RingPart {
+    let part = RingBlock {
         ring: [7; 16],
         epoch: 0,
         version: Version { incarnation: Incarnation(1), counter: 1 },
         owner,
-        gift: Some(Gift { giver: some_peer(random), signature: given }),
+        gift: Some(TransferProof { giver: some_peer(random), signature: given }),
     };
     (Ipv4Net::new_assert(Ipv4Addr::from_bits(0x0a20_0000 + number * 64), 26), part)
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::client::{Client as Daemon, ClientError};
-use meshwork_api::service::Offer;
+use meshwork_api::service::ServiceExports;
 use serde_json::Value;
 
 use super::WatchCache;
@@ -18,7 +18,7 @@ const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct ExportPublisher {
     meshd: DaemonClient,
     /// The last published exports, with their time.
-    published: Option<(Offer, Instant)>,
+    published: Option<(ServiceExports, Instant)>,
     last_error: String,
 }
 
@@ -39,7 +39,7 @@ impl ExportPublisher {
     async fn offer(&mut self, cache: &WatchCache) -> Result<(), ClientError> {
         let Some(is_used) = cache.facts().is_used() else { return Ok(()) };
         let is_leader = is_used && self.meshd.is_leader().await?;
-        let offer = Offer { source: SOURCE.to_owned(), services: cache.facts().exports.offer(is_leader) };
+        let offer = ServiceExports { source: SOURCE.to_owned(), services: cache.facts().exports.offer(is_leader) };
         let is_current = self
             .published
             .as_ref()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Ballot, BlockState, Message, OwnershipRecord, Promise, Transfer};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{Gift, RingPart};
+use meshwork_wire::record::{RingBlock, TransferProof};
 
 use super::{Envelope, World, trace};
 
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Whether a node owns an overlapping block at the same epoch and version.
-    pub fn ties(&self, node: usize, prefix: Ipv4Net, part: &RingPart) -> bool {
+    pub fn ties(&self, node: usize, prefix: Ipv4Net, part: &RingBlock) -> bool {
         let parts =
             self.nodes[node].disk.parts.iter().filter(|(own, _)| own.contains(&prefix) || prefix.contains(*own));
         let mut owned = parts.filter(|(_, held)| held.holding == BlockState::Owned);
@@ -132,7 +132,7 @@ impl World {
             gift.part.version.counter += 1000;
             let giver = &self.nodes[*giver];
             let signature = giver.identity.sign(&gift.part.signed_bytes(*given, giver.id)).0.to_vec();
-            gift.part.gift = Some(Gift { giver: giver.id, signature });
+            gift.part.gift = Some(TransferProof { giver: giver.id, signature });
             let from = self.index(giver.id).unwrap_or_default();
             Envelope {
                 from,

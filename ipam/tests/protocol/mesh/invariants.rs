@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Ipam, Lease, RECOVERY_TIMEOUT};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 
 use super::{Node, World};
 
@@ -21,7 +21,7 @@ impl World {
     }
 
     /// Allows duplicates in a block that was reclaimed by force, but only within the removed peer's former blocks.
-    pub fn taint_reclaimed(&mut self, remover: usize, prefix: Ipv4Net, part: &RingPart) {
+    pub fn taint_reclaimed(&mut self, remover: usize, prefix: Ipv4Net, part: &RingBlock) {
         let is_inherited = part.gift.as_ref().is_some_and(|gift| gift.giver == self.id(remover));
         let was_owned = |peer: &usize| {
             let former = &self.nodes[*peer].former;

@@ -8,7 +8,7 @@ use std::time::Instant;
 use ipnet::Ipv4Net;
 use meshwork_identity::Identity;
 use meshwork_ipam::{Init, Ipam, RemovalError, Snapshot};
-use meshwork_wire::record::{DeedRecord, FreeSpaceRecord, PodKey, PodRecord, RemovalRecord, RingPart};
+use meshwork_wire::record::{FreeSpaceRecord, PodKey, PodRecord, RemovalRecord, RingBlock, WitnessSetRecord};
 use meshwork_wire::{MemberState, PeerId};
 
 /// One writer's gossip state. The highest stamp wins as a whole.
@@ -18,9 +18,9 @@ pub struct Published {
     pub stamp: (u64, u64),
     /// Distinguishes processes that have the same incarnation after a rollback.
     pub process: u64,
-    pub parts: BTreeMap<Ipv4Net, RingPart>,
+    pub parts: BTreeMap<Ipv4Net, RingBlock>,
     pub pods: BTreeMap<PodKey, PodRecord>,
-    pub deed: DeedRecord,
+    pub deed: WitnessSetRecord,
     pub removals: BTreeMap<PeerId, RemovalRecord>,
     pub free: Option<FreeSpaceRecord>,
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Change, HeldBlock, Message, OwnershipRecord, Promise, Transfer};
-use meshwork_wire::record::RingPart;
+use meshwork_wire::record::RingBlock;
 use meshwork_wire::{Order, PeerId};
 
 /// Limit on retained lines.
@@ -92,7 +92,7 @@ fn rank(order: Order) -> String {
     format!("{}/{}.{}", order.epoch, order.version.incarnation, order.version.counter)
 }
 
-fn entry(prefix: &Ipv4Net, part: &RingPart) -> String {
+fn entry(prefix: &Ipv4Net, part: &RingBlock) -> String {
     let order = Order { epoch: part.epoch, version: part.version, peer: part.owner };
     let giver = part.gift.as_ref().map(|gift| format!(" from {:?}", gift.giver));
     format!("{prefix}@{} of {:?}{}", rank(order), part.owner, giver.unwrap_or_default())

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use meshwork_sys::netlink::{TrackedConnection, forget_connections, tracked_connections};
+use meshwork_sys::netlink::{TrackedConnection, delete_connections, tracked_connections};
 
 use super::services::UDP;
 use crate::services::addresses::{RANGE4, RANGE6};
@@ -26,7 +26,7 @@ pub(super) fn remove_stale(before: Option<&Frontends>, now: &Frontends) -> meshw
         // A backend that is no longer preferred keeps its clients. It is still listed under its cluster's address.
         !preferred.contains(&backend) && !reachable.contains(&(frontend.port, backend))
     };
-    forget_connections(&tracked_connections(is_stale)?)
+    delete_connections(&tracked_connections(is_stale)?)
 }
 
 /// Each backend of each UDP frontend, and whether its node is reachable.

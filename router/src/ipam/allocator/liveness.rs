@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meshwork_ipam::{BootId, LONGEST_ABSENCE};
+use meshwork_ipam::{BootId, MAX_ABSENCE};
 use meshwork_state::Revision;
 use meshwork_sys::boot;
 use meshwork_wire::frame;
@@ -41,7 +41,7 @@ impl Marker {
     fn is_followed_by(&self, revision: Revision, boot: BootId, now: Duration) -> bool {
         let is_last = revision == self.revision || (self.writes && revision == self.revision.next());
         let away = now.checked_sub(self.awake);
-        is_last && boot == self.boot && away.is_some_and(|away| away <= LONGEST_ABSENCE)
+        is_last && boot == self.boot && away.is_some_and(|away| away <= MAX_ABSENCE)
     }
 }
 
@@ -88,7 +88,7 @@ impl LivenessMarker {
     /// [`RENEW_INTERVAL`].
     pub(super) fn was_suspended(&mut self) -> bool {
         let now = (self.clock)();
-        now.saturating_sub(std::mem::replace(&mut self.awake, now)) > LONGEST_ABSENCE
+        now.saturating_sub(std::mem::replace(&mut self.awake, now)) > MAX_ABSENCE
     }
 
     /// Announces the next revision.
@@ -192,7 +192,7 @@ mod tests {
         let machine = Machine::new();
         assert!(!machine.resumes(LAST), "there is no marker");
         machine.run(BOOT).leave(LAST);
-        machine.pass(LONGEST_ABSENCE.as_secs());
+        machine.pass(MAX_ABSENCE.as_secs());
         assert!(machine.resumes(LAST));
         assert!(!machine.run([8; 16]).is_followed_by(LAST), "another boot");
         machine.pass(1);
@@ -286,9 +286,9 @@ mod tests {
     fn a_stall_is_detected_on_resume() {
         let machine = Machine::new();
         let mut run = machine.run(BOOT);
-        machine.pass(LONGEST_ABSENCE.as_secs());
+        machine.pass(MAX_ABSENCE.as_secs());
         assert!(!run.was_suspended());
-        machine.pass(LONGEST_ABSENCE.as_secs() + 1);
+        machine.pass(MAX_ABSENCE.as_secs() + 1);
         assert!(run.was_suspended() && !run.was_suspended());
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use meshwork_ipam::{Change, Config, HeldPart, Holding, Init, LONGEST_ABSENCE};
-use meshwork_wire::record::{PodRecord, RingPart};
+use meshwork_ipam::{BlockState, Change, Config, HeldBlock, Init, MAX_ABSENCE};
+use meshwork_wire::record::{PodRecord, RingBlock};
 
 use super::liveness::Clock;
 use super::*;
@@ -97,8 +97,8 @@ fn of_a_lease_in_quarantine_only_the_address_is_used_that_is_still_ours() {
 fn owner(directory: &Path) -> NodeState {
     let state = NodeState::open(directory, &mut crate::random::fill).expect("a state directory");
     let version = meshwork_wire::Version { incarnation: Incarnation(1), counter: 1 };
-    let part = RingPart { ring: [1; 16], epoch: 0, version, owner: state.identity().peer_id(), gift: None };
-    let held = HeldPart { part, holding: Holding::Owned };
+    let part = RingBlock { ring: [1; 16], epoch: 0, version, owner: state.identity().peer_id(), gift: None };
+    let held = HeldBlock { part, holding: BlockState::Owned };
     state.commit(&[Change::PutPart { prefix: "10.32.0.0/12".parse().expect("a range"), held }]).expect("recorded");
     state
 }
@@ -115,9 +115,9 @@ async fn a_lease_that_is_asked_for_right_after_a_long_sleep_waits_until_peers_we
         allocator.lease(request, Duration::from_millis(200))
     };
     lease("before").await.expect("leased at once");
-    seconds.fetch_add(LONGEST_ABSENCE.as_secs(), Ordering::Relaxed);
+    seconds.fetch_add(MAX_ABSENCE.as_secs(), Ordering::Relaxed);
     lease("nap").await.expect("no peer can have removed it");
-    seconds.fetch_add(LONGEST_ABSENCE.as_secs() + 1, Ordering::Relaxed);
+    seconds.fetch_add(MAX_ABSENCE.as_secs() + 1, Ordering::Relaxed);
     let refused = lease("after").await;
     assert!(matches!(refused, Err(LeaseError::WaitingForRing(_))), "{refused:?}");
 }

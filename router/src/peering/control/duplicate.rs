@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use meshwork_gossip::neighbours::Caller;
+use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::{Identity, PublicKey, Signature};
 use meshwork_wire::{Incarnation, frame};
 use quinn::{Connection, ConnectionError};
@@ -44,7 +44,7 @@ pub(super) struct Greeting {
     incarnation: Incarnation,
     run: u64,
     age_ms: u64,
-    caller: Caller,
+    caller: ConnectionRequest,
 }
 
 impl Run {
@@ -56,7 +56,7 @@ impl Run {
         Self { incarnation, number: u64::from_le_bytes(number), started: Instant::now() }
     }
 
-    pub(super) fn greeting(&self, caller: Caller) -> Greeting {
+    pub(super) fn greeting(&self, caller: ConnectionRequest) -> Greeting {
         let age_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         Greeting { incarnation: self.incarnation, run: self.number, age_ms, caller }
     }
@@ -70,7 +70,7 @@ impl Run {
 
 impl Greeting {
     /// The initiator's stated reasons for needing the link.
-    pub(super) const fn caller(&self) -> Caller {
+    pub(super) const fn caller(&self) -> ConnectionRequest {
         self.caller
     }
 
@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn duplicates_agree_which_is_newer() {
-        let greeting = |run, age_ms| Greeting { incarnation: Incarnation(1), run, age_ms, caller: Caller::default() };
+        let greeting =
+            |run, age_ms| Greeting { incarnation: Incarnation(1), run, age_ms, caller: ConnectionRequest::default() };
         for (one, other) in [(greeting(1, 5), greeting(2, 9)), (greeting(1, 5), greeting(2, 5))] {
             assert!(one.is_later_than(&other) && !other.is_later_than(&one));
         }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use meshwork_gossip::neighbours::Caller;
+use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, KeyId, Secrets};
 use meshwork_sys::udp::UdpSocket;
@@ -87,7 +87,7 @@ impl ControlEndpoint {
     }
 
     /// Dials in the background and sends `caller` in the greeting. The result arrives as a [`LinkEvent`].
-    pub fn dial(&self, target: TargetKey, caller: Caller) {
+    pub fn dial(&self, target: TargetKey, caller: ConnectionRequest) {
         let (endpoint, client, shared) = (self.endpoint.clone(), self.client.clone(), Arc::clone(&self.shared));
         tokio::spawn(async move {
             match dial(&endpoint, client, &shared.local, &target, caller).await {
@@ -200,7 +200,7 @@ async fn dial(
     client: ClientConfig,
     local: &Local,
     target: &TargetKey,
-    caller: Caller,
+    caller: ConnectionRequest,
 ) -> Result<link::Admission, LinkError> {
     let mut last = LinkError::Unresolved(target.to_string());
     for address in resolve(target).await? {

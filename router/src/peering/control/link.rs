@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use meshwork_gossip::neighbours::Caller;
+use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::admission::{self, Acceptor, Admitted, Channel, Dialler, EXPORTER_LABEL, Refused};
 use meshwork_identity::{KeyId, PublicKey, Secrets};
 use meshwork_wire::{PeerId, frame};
@@ -85,7 +85,7 @@ pub struct LinkRequest {
     /// Its underlay address.
     pub address: SocketAddr,
     /// Its stated reasons for needing the link.
-    pub caller: Caller,
+    pub caller: ConnectionRequest,
     /// Receives the decision.
     pub reply: oneshot::Sender<Answer>,
 }
@@ -128,7 +128,7 @@ pub struct LinkSender {
     /// The dial target, for outbound links.
     pub target: Option<TargetKey>,
     /// The initiator's stated reasons for needing the link.
-    pub caller: Caller,
+    pub caller: ConnectionRequest,
     /// The channel binding, known only to the two ends.
     pub tag: Tag,
     pub(super) begin: Arc<Notify>,
@@ -240,7 +240,7 @@ pub(super) struct Admission {
     pub(super) key: PublicKey,
     pub(super) key_id: KeyId,
     pub(super) run: Run,
-    pub(super) caller: Caller,
+    pub(super) caller: ConnectionRequest,
     pub(super) tag: Tag,
 }
 
@@ -315,7 +315,7 @@ impl LinkSender {
 pub(super) async fn establish_outbound(
     connection: Connection,
     local: &Local,
-    caller: Caller,
+    caller: ConnectionRequest,
 ) -> Result<Admission, LinkError> {
     let (channel, secrets) = channel(&connection, local)?;
     let exchange = async {
@@ -362,7 +362,7 @@ pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) 
     let exchange = async {
         let (mut send, mut receive) = connection.accept_bi().await?;
         if channel.theirs == local.key {
-            let (ours, theirs) = (local.run.greeting(Caller::default()), read_greeting(&mut receive).await?);
+            let (ours, theirs) = (local.run.greeting(ConnectionRequest::default()), read_greeting(&mut receive).await?);
             write_frame(&mut send, &frame::encode(&ours)).await?;
             // Closing now could discard the greeting. The initiator closes after reading it.
             connection.closed().await;
@@ -394,7 +394,7 @@ pub(super) async fn accept_or_redirect(
         let _ = events.send(LinkEvent::Knock(knock)).await;
         match answer.await {
             Ok(Answer::Welcome) => {
-                write_frame(&mut send, &frame::encode(&local.run.greeting(Caller::default()))).await?;
+                write_frame(&mut send, &frame::encode(&local.run.greeting(ConnectionRequest::default()))).await?;
                 Ok(greeting)
             }
             Ok(Answer::Elsewhere(referral)) => {

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use meshwork_gossip::limits::MOST_REFERRED;
+use meshwork_gossip::limits::MAX_REDIRECT_PEERS;
 use meshwork_wire::{PeerId, frame};
 use quinn::{ConnectionError, VarInt};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub(super) const REDIRECT: u32 = 0x21;
 /// Endpoints per suggested peer: one of each family.
 pub const MAX_REDIRECT_ENDPOINTS: usize = 2;
 
-/// [`MOST_REFERRED`] ids with [`MAX_REDIRECT_ENDPOINTS`] IPv6 addresses each.
+/// [`MAX_REDIRECT_PEERS`] ids with [`MAX_REDIRECT_ENDPOINTS`] IPv6 addresses each.
 const LIMIT: usize = 512;
 
 /// Peers with spare capacity, and their endpoints.
@@ -35,7 +35,7 @@ impl Redirect {
             return None;
         }
         let Self(mut members) = frame::decode(&close.reason, LIMIT).unwrap_or_default();
-        members.truncate(MOST_REFERRED);
+        members.truncate(MAX_REDIRECT_PEERS);
         members.iter_mut().for_each(|(_, endpoints)| endpoints.truncate(MAX_REDIRECT_ENDPOINTS));
         Some(Self(members))
     }

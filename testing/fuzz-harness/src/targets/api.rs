@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use meshwork_api::client::Client;
 use meshwork_api::event::{Event, Events, PodChange};
 use meshwork_api::model::{
-    Connections, Done, Exposure, Ipam, Lease, LeaseName, LeaseRequest, Leases, LogFilter, Paths, Peers, Seal, Status,
-    Target as TargetModel, VersionInfo,
+    Connections, Done, Exposure, ForceEncryption, Ipam, Lease, LeaseName, LeaseRequest, Leases, LogFilter, Paths,
+    Peers, Status, Target as TargetModel, VersionInfo,
 };
 use meshwork_gossip::limits::{MAX_KEY, MAX_VALUE};
 use meshwork_router::api::decoders::{lease_request, watches};
@@ -32,7 +32,7 @@ pub(super) fn requests(bytes: &[u8]) {
                 settings::target(&address);
             }
         }
-        3 => drop(same::<Seal>(input.0)),
+        3 => drop(same::<ForceEncryption>(input.0)),
         4 => {
             if let Some(LogFilter { filter }) = same::<LogFilter>(input.0) {
                 settings::filter(&filter);

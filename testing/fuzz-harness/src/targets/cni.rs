@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
-use meshwork_cni::decoders::read;
+use meshwork_cni::fuzzing::read;
 use serde_json::{Value, json};
 
 use crate::input::{Input, part};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use meshwork_multicast::{Interest, MOST_GROUPS, MOST_SOURCES, Snooper, is_carried};
+use meshwork_multicast::{Interest, MAX_GROUPS, MAX_SOURCES, Snooper, is_forwarded};
 use meshwork_tunnel::decoders::group_flow;
 
 use crate::input::{Input, part};
@@ -32,10 +32,10 @@ pub(super) fn run(bytes: &[u8]) {
     let mut counts = [0; 3];
     for (link, group, interest) in snooper.groups() {
         counts[link as usize] += 1;
-        assert!(is_carried(group) && group.is_multicast());
-        assert!(!matches!(interest, Interest::From(sources) if sources.is_empty() || sources.len() > MOST_SOURCES));
+        assert!(is_forwarded(group) && group.is_multicast());
+        assert!(!matches!(interest, Interest::From(sources) if sources.is_empty() || sources.len() > MAX_SOURCES));
     }
-    assert!(counts[0] == 0 && counts.into_iter().all(|count| count <= MOST_GROUPS));
+    assert!(counts[0] == 0 && counts.into_iter().all(|count| count <= MAX_GROUPS));
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {

@@ -44,7 +44,7 @@ pub(super) fn counter_seeds() -> Vec<Vec<u8>> {
 
 /// Whatever the host's firewall lists, the resulting commands touch only our chains and rules.
 pub(super) fn host_firewall(bytes: &[u8]) {
-    for command in meshwork_router::kernel::plan_host_firewall(&String::from_utf8_lossy(bytes)) {
+    for command in meshwork_router::datapath::kernel::plan_host_firewall(&String::from_utf8_lossy(bytes)) {
         let ours = command.contains("MESHWORK-") || command.ends_with("comment \"meshwork\"");
         assert!(ours || command.starts_with("delete rule inet firewalld "), "{command}");
     }

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use meshwork_gossip::limits::MAX_REDIRECT_PEERS;
 use meshwork_identity::admission::{Acceptor, Channel, Dialler, Refused};
 use meshwork_identity::{Identity, Secret, Secrets};
-use meshwork_router::control::decoders::{closed, greeting, some_greeting, some_reasons};
-use meshwork_router::control::{MOST_REFERRED_ENDPOINTS, Tag};
 use meshwork_router::node::twin_message_again;
+use meshwork_router::peering::control::decoders::{closed, greeting, some_greeting, some_reasons};
+use meshwork_router::peering::control::{MAX_REDIRECT_ENDPOINTS, Tag};
 use meshwork_wire::frame;
 
 use crate::input::{Input, of_kind};
@@ -77,7 +77,7 @@ pub(super) fn control(bytes: &[u8]) {
         _ => {
             let code = u32::from(input.byte());
             let (referral, _) = closed(code, input.0, &IDENTITIES[0], &TAG);
-            let few = |endpoints: usize| endpoints <= MOST_REFERRED_ENDPOINTS;
+            let few = |endpoints: usize| endpoints <= MAX_REDIRECT_ENDPOINTS;
             assert!(referral.is_none_or(|referral| {
                 referral.0.len() <= MAX_REDIRECT_PEERS && referral.0.iter().all(|(_, endpoints)| few(endpoints.len()))
             }));

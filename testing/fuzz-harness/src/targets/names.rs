@@ -2,7 +2,7 @@
 
 use crate::input::of_kind;
 
-pub(super) use meshwork_dns::decoders::{ask as questions, take_apart as answers};
+pub(super) use meshwork_dns::fuzzing::{ask as questions, take_apart as answers};
 
 /// Builds a message with one question, followed by `rest`.
 fn message(flags: u16, counts: [u16; 4], name: &[&str], kind: u16, rest: &[u8]) -> Vec<u8> {

@@ -5,10 +5,10 @@ use std::fmt::Debug;
 
 use meshwork_gossip::limits::{MAX_KEY, MAX_VALUE};
 use meshwork_simulator::content;
-use meshwork_wire::cluster::{AffiliationRecord, CutOffRecord, Voucher};
-use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelWish};
+use meshwork_wire::cluster::{AffiliationRecord, Authenticator, RevocationRecord};
+use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest};
 use meshwork_wire::record::{
-    FreeSpaceRecord, GroupRecord, LinkRecord, PeerRecord, Peers, PodKey, PodRecord, Pods, Ring, RingPart, SeedsRecord,
+    FreeSpaceRecord, GroupRecord, LinkRecord, PeerRecord, Peers, PodKey, PodRecord, Pods, Ring, RingBlock, SeedsRecord,
     Store,
 };
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
@@ -24,7 +24,7 @@ pub(super) fn run(bytes: &[u8]) {
     match input.byte() {
         0 => again::<PeerRecord>(input.0, MAX_VALUE),
         1 => again::<LinkRecord>(input.0, MAX_VALUE),
-        2 => again::<RingPart>(input.0, MAX_VALUE),
+        2 => again::<RingBlock>(input.0, MAX_VALUE),
         3 => again::<PodRecord>(input.0, MAX_VALUE),
         4 => again::<FreeSpaceRecord>(input.0, MAX_VALUE),
         5 => again::<PeerId>(input.0, MAX_KEY),
@@ -34,10 +34,10 @@ pub(super) fn run(bytes: &[u8]) {
         9 => again::<GroupRecord>(input.0, MAX_VALUE),
         10 => again::<ServiceKey>(input.0, MAX_KEY),
         11 => again::<ServiceRecord>(input.0, MAX_VALUE),
-        12 => again::<LabelWish>(input.0, MAX_VALUE),
+        12 => again::<LabelRequest>(input.0, MAX_VALUE),
         13 => again::<LabelRecord>(input.0, MAX_VALUE),
         14 => again::<AffiliationRecord>(input.0, MAX_VALUE),
-        15 => again::<CutOffRecord>(input.0, MAX_VALUE),
+        15 => again::<RevocationRecord>(input.0, MAX_VALUE),
         _ => again::<()>(input.0, MAX_KEY),
     }
 }
@@ -76,7 +76,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         ),
         of_kind(5, &frame::encode(&node.peer_id())),
         of_kind(3, &frame::encode(&content::pod_of(&mut meshwork_simulator::Random::new(1), 1, 1).1)),
-        of_kind(12, &frame::encode(&LabelWish { asked: names.clone(), told: names })),
+        of_kind(12, &frame::encode(&LabelRequest { asked: names.clone(), told: names })),
         of_kind(13, &frame::encode(&LabelRecord { pod: labels("app", "web"), namespace: labels("team", "shop") })),
     ];
     peer.chain(parts).chain(pods).chain(notes).chain(few).chain(of_clusters()).collect()
@@ -89,10 +89,10 @@ fn of_clusters() -> [Vec<u8>; 4] {
         ServiceEndpoint { addresses: vec![[10, 32, 0, 2].into()], hostname: "web-0".to_owned(), ports: vec![8080] };
     let ports = vec![ServicePort { name: "http".to_owned(), protocol: 6, port: 80 }];
     let service = ServiceRecord { since_s: 1_700_000_000, is_headless: true, ports, endpoints: vec![endpoint] };
-    let vouchers = vec![Voucher { key_id: [1; 4], mac: [2; 16] }];
+    let vouchers = vec![Authenticator { key_id: [1; 4], mac: [2; 16] }];
     let services = vec!["10.96.0.0/12".parse().expect("a range")];
     let affiliation = AffiliationRecord { uid: "u".to_owned(), services, vouchers: vouchers.clone() };
-    let cut_off = CutOffRecord { revision: 3, is_cut: true, vouchers };
+    let cut_off = RevocationRecord { revision: 3, is_cut: true, vouchers };
     [
         of_kind(10, &frame::encode(&key)),
         of_kind(11, &frame::encode(&service)),

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use ipnet::{Ipv4Net, Ipv6Net};
 use meshwork_identity::Identity;
 use meshwork_ipam::{
-    Ask, Ballot, Config, Decision, Effect, FirstEntry, Init, Input as IpamInput, Ipam, LeaseRequest, MAX_MESSAGE,
-    Member, Message, OpenGift, Snapshot, Word, node_prefix6,
+    Ballot, BlockRequest, Config, Decision, Effect, FirstEntry, Init, Input as IpamInput, Ipam, LeaseRequest,
+    MAX_MESSAGE, Member, Message, PaxosMessage, Snapshot, Transfer, node_prefix6,
 };
-use meshwork_wire::record::{DeedRecord, FreeSpaceRecord, Gift, Ranges, RingPart, SeedsRecord};
+use meshwork_wire::record::{FreeSpaceRecord, Ranges, RingBlock, SeedsRecord, TransferProof, WitnessSetRecord};
 use meshwork_wire::{Incarnation, MemberState, PeerId, Version, frame};
 
 use super::records;
@@ -105,7 +105,7 @@ impl Node {
                 IpamInput::Message { from, message: self.fix_up(frame::decode(bytes, MAX_MESSAGE).ok()?) }
             }
             1 => {
-                let parts: Vec<(Ipv4Net, RingPart)> = frame::decode(input.part(), MAX_ENTRIES_SIZE).ok()?;
+                let parts: Vec<(Ipv4Net, RingBlock)> = frame::decode(input.part(), MAX_ENTRIES_SIZE).ok()?;
                 let parts = parts.into_iter().map(|(prefix, part)| (prefix, signed(prefix, part))).collect();
                 IpamInput::RingEntries { origin: from, parts }
             }
@@ -131,7 +131,7 @@ impl Node {
                 1 => IpamInput::Former {
                     parts: frame::decode(input.part(), MAX_ENTRIES_SIZE).ok()?,
                     pods: Vec::new(),
-                    deed: DeedRecord::default(),
+                    deed: WitnessSetRecord::default(),
                 },
                 2 => IpamInput::Above(Incarnation(self.config.incarnation.0 + 1)),
                 3 => {
@@ -152,7 +152,7 @@ impl Node {
         match message {
             Message::Gift { request, giver, gift } => {
                 let part = signed(gift.prefix, gift.part);
-                Message::Gift { request, giver, gift: OpenGift { part, ..gift } }
+                Message::Gift { request, giver, gift: Transfer { part, ..gift } }
             }
             Message::Agree { word, .. } => Message::Agree { seeds: self.seeds, word },
             other => other,
@@ -170,19 +170,19 @@ pub(super) fn peers(which: usize, hint: u8, ranges: Option<Ranges>) -> IpamInput
         free: Some(FreeSpaceRecord { log2: (hint < 0xff).then_some(hint) }),
         ranges: Some(ranges),
         own6: None,
-        deed: DeedRecord::default(),
+        deed: WitnessSetRecord::default(),
         removals: BTreeMap::new(),
     };
     IpamInput::Members(IDENTITIES.iter().skip(1).map(|identity| (identity.peer_id(), about(identity))).collect())
 }
 
 /// Signs a block transfer if the donor's first byte selects a known identity.
-fn signed(prefix: Ipv4Net, mut part: RingPart) -> RingPart {
+fn signed(prefix: Ipv4Net, mut part: RingBlock) -> RingBlock {
     let number = part.gift.as_ref().map(|gift| usize::from(gift.giver.0[0]));
     if let Some(identity) = number.and_then(|number| IDENTITIES.get(number)) {
         let giver = identity.peer_id();
         let signature = identity.sign(&part.signed_bytes(prefix, giver)).0.to_vec();
-        part.gift = Some(Gift { giver, signature });
+        part.gift = Some(TransferProof { giver, signature });
     }
     part
 }
@@ -229,23 +229,23 @@ pub(super) fn check_disk(node: &Node) {
     assert!(owned.iter().all(|prefix| range4().contains(prefix)));
 }
 
-pub(super) fn some_part(giver: Option<u8>, owner: usize) -> RingPart {
-    let gift = giver.map(|giver| Gift { giver: PeerId([giver; 16]), signature: vec![9; 64] });
+pub(super) fn some_part(giver: Option<u8>, owner: usize) -> RingBlock {
+    let gift = giver.map(|giver| TransferProof { giver: PeerId([giver; 16]), signature: vec![9; 64] });
     let version = Version { incarnation: Incarnation(1), counter: 2 };
-    RingPart { ring: [7; 16], epoch: 0, version, owner: id(owner), gift }
+    RingBlock { ring: [7; 16], epoch: 0, version, owner: id(owner), gift }
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let prefix = Ipv4Net::new_assert([10, 32, 8, 0].into(), 22);
     let request = Version { incarnation: Incarnation(3), counter: 1 };
     let message = |message: &Message| [&[0, 0][..], &part(&frame::encode(message))].concat();
-    let ask = Ask { request, ring: Some([7; 16]), round: None, want_log2: 8, urgent: true, within: None };
-    let spare = message(&Message::Ask(Ask { ring: None, want_log2: 40, urgent: false, ..ask }));
+    let ask = BlockRequest { request, ring: Some([7; 16]), round: None, want_log2: 8, urgent: true, within: None };
+    let spare = message(&Message::Ask(BlockRequest { ring: None, want_log2: 40, urgent: false, ..ask }));
     let ask = message(&Message::Ask(ask));
     let denied = message(&Message::Denied { request, denial: meshwork_ipam::Denial::NoSpace });
-    let gift = OpenGift { prefix, part: some_part(Some(1), 0), round: 0 };
+    let gift = Transfer { prefix, part: some_part(Some(1), 0), round: 0 };
     let gift = message(&Message::Gift { request, giver: id(1), gift });
-    let entries = |all: &[(Ipv4Net, RingPart)]| [&[1, 0][..], &part(&frame::encode(all))].concat();
+    let entries = |all: &[(Ipv4Net, RingBlock)]| [&[1, 0][..], &part(&frame::encode(all))].concat();
     let own = entries(&[(prefix, some_part(None, 1))]);
     let given = entries(&[(prefix, some_part(Some(2), 1)), (range4(), some_part(Some(1), 2))]);
     let lease = [4, 1, 0, 0, 3, 20, 4, 200, 1, 9, 5, 1];
@@ -279,15 +279,20 @@ fn agreement() -> Vec<u8> {
     let seeds = [&[7, 3][..], &part(&frame::encode(&named([1, 2]))), &part(&frame::encode(&others.to_vec()))].concat();
     let ballot = Ballot { round: 1, writer: id(0) };
     let say = |word| [&[0, 0][..], &part(&frame::encode(&Message::Agree { seeds: [0; 16], word }))].concat();
-    let (promise, rival) = (Word::Promise { ballot, cast: None }, Ballot { round: 9, writer: id(1) });
+    let (promise, rival) = (PaxosMessage::Promise { ballot, cast: None }, Ballot { round: 9, writer: id(1) });
     let time = [3, 200];
-    let words = [promise, Word::Voted(ballot), Word::Canvass(rival), Word::Propose { ballot: rival, first: first(1) }];
-    [&seeds[..], &time, &time, &words.map(say).concat(), &say(Word::Decided(first(0))), &time].concat()
+    let words = [
+        promise,
+        PaxosMessage::Voted(ballot),
+        PaxosMessage::Canvass(rival),
+        PaxosMessage::Propose { ballot: rival, first: first(1) },
+    ];
+    [&seeds[..], &time, &time, &words.map(say).concat(), &say(PaxosMessage::Decided(first(0))), &time].concat()
 }
 
 #[cfg(test)]
 mod tests {
-    use meshwork_ipam::{HeldPart, Holding};
+    use meshwork_ipam::{BlockState, HeldBlock};
 
     use super::*;
 
@@ -296,9 +301,9 @@ mod tests {
         let played: Vec<Node> = seeds().iter().map(|seed| played(seed)).collect();
         let some = |what: &dyn Fn(&Node) -> bool| played.iter().any(what);
         assert!(some(&|node| !node.disk.leases.is_empty()), "addresses are leased");
-        let given = |held: &HeldPart| matches!(held.holding, Holding::Given { .. });
+        let given = |held: &HeldBlock| matches!(held.holding, BlockState::Given { .. });
         assert!(some(&|node| node.disk.parts.values().any(given)), "a block is transferred");
-        let received = |held: &HeldPart| held.holding == Holding::Owned && held.part.gift.is_some();
+        let received = |held: &HeldBlock| held.holding == BlockState::Owned && held.part.gift.is_some();
         assert!(some(&|node| node.disk.parts.values().any(received)), "a block is received");
         let agreed = |node: &Node| node.disk.vote.is_some() && !node.disk.parts.is_empty();
         assert!(some(&agreed), "the seeds reach consensus");

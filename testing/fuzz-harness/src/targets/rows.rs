@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
-use meshwork_ipam::{HeldPart, Holding, Init, Input as IpamInput, Lease, Origin, Snapshot, node_prefix6};
+use meshwork_ipam::{BlockState, HeldBlock, Init, Input as IpamInput, Lease, Origin, Snapshot, node_prefix6};
 use meshwork_wire::record::{PodKey, PodRecord};
 use meshwork_wire::{Incarnation, Version, frame};
 
@@ -33,7 +33,7 @@ fn row(kind: u8, input: &mut Input<'_>, disk: &mut Snapshot) {
     match kind % 4 {
         0 => {
             let (key, value) = (input.part(), input.part());
-            records::again::<HeldPart>(value, MAX_ROW);
+            records::again::<HeldBlock>(value, MAX_ROW);
             let row = frame::decode(key, MAX_ROW).ok().zip(frame::decode(value, MAX_ROW).ok());
             disk.parts.extend(row);
         }
@@ -56,17 +56,19 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let row =
         |kind: u8, parts: &[Vec<u8>]| of_kind(kind, &parts.iter().flat_map(|bytes| part(bytes)).collect::<Vec<_>>());
     let held = |prefix: Ipv4Net, holding| {
-        row(0, &[frame::encode(&prefix), frame::encode(&HeldPart { part: some_part(None, 0), holding })])
+        row(0, &[frame::encode(&prefix), frame::encode(&HeldBlock { part: some_part(None, 0), holding })])
     };
     let origin = Origin { network: Some("mesh".to_owned()), ..Origin::default() };
-    let owned = held(range4(), Holding::Owned);
+    let owned = held(range4(), BlockState::Owned);
     let request = Version { incarnation: Incarnation(1), counter: 1 };
-    let given =
-        held(Ipv4Net::new_assert([10, 32, 8, 0].into(), 22), Holding::Given { request, round: 0, acknowledged: false });
+    let given = held(
+        Ipv4Net::new_assert([10, 32, 8, 0].into(), 22),
+        BlockState::Given { request, round: 0, acknowledged: false },
+    );
     let freed = [vec![3, 0, 4], part(&frame::encode(&std::net::IpAddr::from([10, 32, 0, 77])))].concat();
     let leased = row(1, &[frame::encode(&lease)]);
     let with_origin = row(2, &[frame::encode(&lease), frame::encode(&origin)]);
-    let overtaken = held(Ipv4Net::new_assert([10, 32, 4, 0].into(), 24), Holding::Overtaken);
+    let overtaken = held(Ipv4Net::new_assert([10, 32, 4, 0].into(), 24), BlockState::Overtaken);
     vec![
         [owned.clone(), leased.clone()].concat(),
         [owned, given, overtaken, with_origin, freed.clone()].concat(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use meshwork_router::config::{Flags, Target};
-use meshwork_router::{kernel, log};
+use meshwork_router::{datapath::kernel, log};
 use meshwork_sys::netlink::Route;
 
 use crate::input::{Input, of_kind};

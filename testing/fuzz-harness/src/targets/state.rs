@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Ballot, Change, FirstEntry, Vote};
-use meshwork_router::addresses::{sign_again, some_sign};
+use meshwork_router::ipam::allocator::{sign_again, some_sign};
 use meshwork_simulator::content::pod_of;
 use meshwork_state::{NodeState, Switch, load_secret_files};
 use meshwork_wire::PeerId;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meshwork_identity::{Secret, Secrets};
-use meshwork_router::clear::probe::{Probe, ProbeKeys};
+use meshwork_router::paths::vxlan::probe::{Probe, ProbeKeys};
 use meshwork_sys::tun::{GsoKind, VnetHeader};
 use meshwork_tunnel::decoders::{DEVICE_HEADER, Ear, cut, fragmented, is_whole, joined, like};
 use meshwork_wire::PeerId;

@@ -4,7 +4,7 @@ use std::process::Output;
 
 use meshwork_api::model::Leases;
 use meshwork_lab::cni::Sandbox;
-use meshwork_lab::{Host, Lab, figure, remains};
+use meshwork_lab::{Host, Lab, cleanup, figure};
 use serde_json::Value;
 
 #[test]
@@ -65,7 +65,7 @@ fn without_a_daemon_the_runtime_is_told_to_try_again() {
     host.stop().unwrap();
     let error = host.pod("early").unwrap_err().to_string();
     assert!(error.contains("meshd"), "{error}");
-    assert!(!remains::labs().unwrap().is_empty() && host.pod_names().unwrap().is_empty());
+    assert!(!cleanup::labs().unwrap().is_empty() && host.pod_names().unwrap().is_empty());
     host.start().unwrap();
     lab.wait_until_ready(std::time::Duration::from_secs(20)).unwrap();
     assert_eq!((leases(host), links(host)), (0, 0));

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Output;
 
 use meshwork_api::model::Leases;
-use meshwork_lab::{Host, Lab, Programs};
+use meshwork_lab::{Binaries, Host, Lab};
 use serde_json::json;
 
 use crate::support::wait_for_kernel_objects;
@@ -63,7 +63,7 @@ fn run(host: &Host, words: &str) -> Output {
     fs::write(folder.join("containerd.toml"), configuration(&folder)).unwrap();
     let mut command = host.namespace().command("unshare").unwrap();
     command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", RUN]);
-    command.env("LAB", &folder).env("PLUGIN", Programs::find().unwrap().mesh_cni).env("WORDS", words);
+    command.env("LAB", &folder).env("PLUGIN", Binaries::find().unwrap().mesh_cni).env("WORDS", words);
     command.output().unwrap()
 }
 

@@ -4,7 +4,7 @@
 //! they started. The containers use this machine's root as their image.
 
 use meshwork_api::model::Leases;
-use meshwork_lab::{Lab, Programs};
+use meshwork_lab::{Binaries, Lab};
 
 /// Starts one container per runtime. podman's has the usual bridge and default route.
 const RUN: &str = r#"set -e
@@ -57,7 +57,7 @@ fn containers_are_attached_by_name_and_detached_when_they_are_gone() {
     let _server = far.namespace().spawn(serve, &folder.join("server.log")).unwrap();
     lab.host(2).meshctl(&["service", "offer", "echo", "80:8080", "--address", &address]).unwrap();
     std::fs::write(folder.join("containerd.toml"), configuration(&folder)).unwrap();
-    let programs = Programs::find().unwrap().meshctl.parent().unwrap().display().to_string();
+    let programs = Binaries::find().unwrap().meshctl.parent().unwrap().display().to_string();
     let mut command = host.namespace().command("unshare").unwrap();
     let script = format!("PATH={programs}:$PATH\n{RUN}{COMMANDS}");
     command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", &script]);

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use meshwork_api::model::Paths;
-use meshwork_lab::{Answers, Host, Iperf, Lab, Look, Ping, Pod, Rate, eventually, figure, took_within};
+use meshwork_lab::{Host, Iperf, Lab, Ping, PingStats, Pod, Progress, Rate, eventually, figure, took_within};
 use meshwork_sys::process::Signal;
 
 use crate::support::wait_for_ping;
@@ -34,7 +34,7 @@ fn pods(lab: &Lab) -> [Pod; 2] {
 }
 
 /// Runs an action during pings and a TCP stream, which must survive it. Returns the ping result.
-fn under_traffic(lab: &Lab, pods: &[Pod; 2], requests: u32, action: impl FnOnce()) -> Answers {
+fn under_traffic(lab: &Lab, pods: &[Pod; 2], requests: u32, action: impl FnOnce()) -> PingStats {
     let to = pods[1].ipv4().unwrap();
     let _server = Iperf::serve(pods[1].namespace(), &lab.host(2).directory().join("iperf3.log")).unwrap();
     let seconds = u32::try_from((INTERVAL * requests).as_secs()).unwrap();
@@ -43,7 +43,7 @@ fn under_traffic(lab: &Lab, pods: &[Pod; 2], requests: u32, action: impl FnOnce(
         let stream = scope.spawn(|| Iperf::send_at(pods[0].namespace(), to, Rate::megabits(STREAM), seconds).unwrap());
         eventually(DEADLINE, "iperf3's control and data connections", || {
             let sockets = pods[0].namespace().exec(["ss", "-Htn", "state", "established"])?;
-            Ok(if sockets.lines().count() >= 2 { Look::Done(()) } else { Look::Missing(sockets) })
+            Ok(if sockets.lines().count() >= 2 { Progress::Done(()) } else { Progress::Missing(sockets) })
         })
         .unwrap();
         action();
@@ -74,7 +74,11 @@ fn secret_rotation_loses_no_packets() {
             write_secret(&accepted(host.number().get()), second);
             host.signal(Signal::Hangup).unwrap();
             eventually(DEADLINE, "secrets read again", || {
-                Ok(if times_read(host) > before { Look::Done(()) } else { Look::Missing("a line in the log".into()) })
+                Ok(if times_read(host) > before {
+                    Progress::Done(())
+                } else {
+                    Progress::Missing("a line in the log".into())
+                })
             })
             .unwrap();
         }
@@ -100,9 +104,9 @@ fn rekeying_loses_no_packets() {
     let answers = under_traffic(&lab, &pods(&lab), REKEY_REQUESTS, || {
         let mut oldest = 0.0;
         eventually(INTERVAL * REKEY_REQUESTS, "new keys", || {
-            let Some(age) = key_age() else { return Ok(Look::Missing("no session".into())) };
+            let Some(age) = key_age() else { return Ok(Progress::Missing("no session".into())) };
             let before = std::mem::replace(&mut oldest, age);
-            Ok(if age < before { Look::Done(()) } else { Look::Missing(format!("keys of {age:.0} s")) })
+            Ok(if age < before { Progress::Done(()) } else { Progress::Missing(format!("keys of {age:.0} s")) })
         })
         .unwrap();
     });
@@ -132,7 +136,7 @@ fn the_path_follows_a_roaming_host() {
             let path = lab.host(1).get::<Paths>("/v1/paths")?.paths.into_iter().find(|path| path.nickname == "h2");
             let endpoint = path.and_then(|path| path.endpoint).map(|endpoint| endpoint.ip().to_string());
             let moved = endpoint.as_deref().is_some_and(|address| address != host.number().address4().to_string());
-            Ok(if moved { Look::Done(()) } else { Look::Missing(format!("{endpoint:?}")) })
+            Ok(if moved { Progress::Done(()) } else { Progress::Missing(format!("{endpoint:?}")) })
         })
         .unwrap();
     });

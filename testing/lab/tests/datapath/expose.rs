@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{PathKind, Paths, Status};
-use meshwork_lab::{Host, Lab, Look, Namespace, Ping, Pod, Running, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Ping, Pod, Progress, Running, eventually, figure};
 
 use crate::support::wait_until;
 
@@ -23,7 +23,7 @@ fn an_exposed_host_is_reachable_over_vxlan() {
     eventually(DEADLINE, "VXLAN paths", || {
         let kinds: Result<Vec<_>, _> = lab.hosts().iter().map(|host| host.get::<Paths>("/v1/paths")).collect();
         let clear = kinds?.iter().all(|paths| paths.paths.iter().all(|path| path.kind == PathKind::Vxlan));
-        Ok(if clear { Look::Done(()) } else { Look::Missing("VXLAN".to_owned()) })
+        Ok(if clear { Progress::Done(()) } else { Progress::Missing("VXLAN".to_owned()) })
     })
     .unwrap();
     expose_and_hide(&lab);
@@ -62,7 +62,7 @@ fn expose_and_hide(lab: &Lab) {
     wait_until("the repaired table", || here.exec(["nft", "list", "table", "inet", "meshwork"]).is_ok());
     eventually(DEADLINE, "the refusal to be put back", || {
         let refused = own.iter().all(|address| !fetches(others[0], *address, None));
-        Ok(if refused { Look::Done(()) } else { Look::Missing("a refusal".to_owned()) })
+        Ok(if refused { Progress::Done(()) } else { Progress::Missing("a refusal".to_owned()) })
     })
     .unwrap();
     assert_all_refused(&others, &own);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::health::{PROBE_LINK, ProbeReport};
 use meshwork_api::install::Installation;
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, Pod, eventually, figure};
+use meshwork_lab::{Host, Lab, Pod, Progress, eventually, figure};
 use meshwork_sys::netlink::Netlink;
 
 use crate::support::wait_until;
@@ -197,7 +197,7 @@ fn status(host: &Host) -> Status {
 fn wait_for(host: &Host, condition: impl Fn(&Status) -> bool) -> Status {
     eventually(TIMEOUT, host.namespace().name(), || {
         let status = status(host);
-        Ok(if condition(&status) { Look::Done(status) } else { Look::Missing(format!("{:?}", status.reasons)) })
+        Ok(if condition(&status) { Progress::Done(status) } else { Progress::Missing(format!("{:?}", status.reasons)) })
     })
     .unwrap()
 }

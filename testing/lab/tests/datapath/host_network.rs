@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Ipam, Status};
-use meshwork_lab::{Host, Lab, Look, eventually, took};
+use meshwork_lab::{Host, Lab, Progress, eventually, took};
 
 use crate::support::wait_until;
 
@@ -21,7 +21,7 @@ fn a_later_route_in_the_range_is_reported_and_never_replaced() {
     eventually(Duration::from_secs(20), "the overlap in status", || {
         let reasons = status(host).reasons;
         let reported = reasons.iter().any(|reason| reason.contains(wanted) && reason.contains("eth0"));
-        Ok(if reported { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+        Ok(if reported { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
     })
     .unwrap();
 
@@ -33,7 +33,7 @@ fn a_later_route_in_the_range_is_reported_and_never_replaced() {
     host.pod("third").unwrap();
     eventually(Duration::from_secs(20), "health", || {
         let status = status(host);
-        Ok(if status.healthy { Look::Done(()) } else { Look::Missing(format!("{:?}", status.reasons)) })
+        Ok(if status.healthy { Progress::Done(()) } else { Progress::Missing(format!("{:?}", status.reasons)) })
     })
     .unwrap();
 }
@@ -48,7 +48,7 @@ fn a_conflict_with_one_peers_route_does_not_affect_other_routes() {
     eventually(Duration::from_secs(20), "the refusal in status", || {
         let Status { reasons, ready, .. } = status(host);
         let reported = ready && reasons.iter().any(|reason| reason.starts_with("kernel:") && reason.contains(&own));
-        Ok(if reported { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+        Ok(if reported { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
     })
     .unwrap();
 
@@ -62,7 +62,7 @@ fn a_conflict_with_one_peers_route_does_not_affect_other_routes() {
     eventually(Duration::from_secs(20), "our route in its place", || {
         let (route, Status { healthy, reasons, .. }) = (host.exec(["ip", "route", "show", &own])?, status(host));
         let back = route.contains(" nhid ") && healthy;
-        Ok(if back { Look::Done(()) } else { Look::Missing(format!("{route}{reasons:?}")) })
+        Ok(if back { Progress::Done(()) } else { Progress::Missing(format!("{route}{reasons:?}")) })
     })
     .unwrap();
     took("our route restored after the conflict ended", gone.elapsed());
@@ -77,7 +77,7 @@ fn a_node_with_an_overlapping_range_is_refused_with_a_remedy() {
         host.start().unwrap();
         eventually(Duration::from_secs(20), &format!("{} to be ready", host.number()), || {
             let ready = host.get::<Status>("/v1/status").is_ok_and(|status| status.ready);
-            Ok(if ready { Look::Done(()) } else { Look::Missing(host.log_tail()) })
+            Ok(if ready { Progress::Done(()) } else { Progress::Missing(host.log_tail()) })
         })
         .unwrap();
     }
@@ -87,10 +87,10 @@ fn a_node_with_an_overlapping_range_is_refused_with_a_remedy() {
     let wait_for_reason = |host: &Host, words: [&str; 3]| {
         eventually(Duration::from_secs(20), &format!("the other range in status of {}", host.number()), || {
             let Ok(Status { reasons, healthy, .. }) = host.get("/v1/status") else {
-                return Ok(Look::Missing(host.log_tail()));
+                return Ok(Progress::Missing(host.log_tail()));
             };
             let reported = reasons.iter().any(|reason| words.iter().all(|word| reason.contains(word)));
-            Ok(if reported && !healthy { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+            Ok(if reported && !healthy { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
         })
         .unwrap();
     };
@@ -115,7 +115,7 @@ fn the_overlay_adapts_to_a_new_underlay_mtu_and_name() {
     eventually(Duration::from_secs(20), "devices of the new MTU", || {
         let device = host.exec(["ip", "-o", "link", "show", "meshwork0"])?;
         let reported = status(host).mtu;
-        Ok(if reported == 1350 && device.contains("mtu 1350") { Look::Done(()) } else { Look::Missing(device) })
+        Ok(if reported == 1350 && device.contains("mtu 1350") { Progress::Done(()) } else { Progress::Missing(device) })
     })
     .unwrap();
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use meshwork_lab::{Lab, Look, Ping, Pod, eventually, figure};
+use meshwork_lab::{Lab, Ping, Pod, Progress, eventually, figure};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Only GSO batches exceed the MTU.
@@ -28,7 +28,7 @@ fn without_udp_gso_datagrams_are_sent_singly() {
         // h2 sent first, so its packets are captured once h1's batches are.
         eventually(DEADLINE, "GSO batches from h1", || {
             let seen = lab.host(1).underlay().iter().any(|address| gso_sources().contains(address));
-            Ok(if seen { Look::Done(()) } else { Look::Missing(format!("{:?}", gso_sources())) })
+            Ok(if seen { Progress::Done(()) } else { Progress::Missing(format!("{:?}", gso_sources())) })
         })
         .unwrap();
         assert!(lab.host(2).underlay().iter().all(|address| !gso_sources().contains(address)), "{feature}");

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{PathKind, Status};
-use meshwork_lab::{Host, Lab, Look, Ping, Pod, eventually, switching, took_within};
+use meshwork_lab::{Host, Lab, Ping, Pod, Progress, eventually, switching, took_within};
 use serde_json::Value;
 
 use crate::support::{wait_for_kernel_objects, wait_until};
@@ -111,7 +111,7 @@ fn devices_are_repaired(host: &Host, pods: &[Pod; 2]) {
     let broken = Instant::now();
     run(host, "ip link delete meshwork-vx");
     eventually(DEADLINE, "pods that reach each other", || {
-        Ok(if reaches(pods) { Look::Done(()) } else { Look::Missing("an answer".into()) })
+        Ok(if reaches(pods) { Progress::Done(()) } else { Progress::Missing("an answer".into()) })
     })
     .unwrap();
     took_within("deleted meshwork-vx, pods reach each other again", broken.elapsed(), TARGET);
@@ -155,7 +155,7 @@ fn a_renamed_underlay_is_reported(host: &Host, pods: &[Pod; 2]) {
         eventually(DEADLINE, &format!("{name} in status"), || {
             let reasons = host.get::<Status>("/v1/status")?.reasons;
             let reported = reasons.iter().any(|reason| reason.contains(OVERLAP) && reason.contains(name));
-            Ok(if reported { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+            Ok(if reported { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
         })
         .unwrap();
     };
@@ -180,7 +180,7 @@ fn a_new_underlay_mtu_is_applied(host: &Host) {
             let mut shared = devices.lines().filter(|device| device.starts_with("meshwork"));
             let follow = shared.all(|device| device.contains(&format!(" mtu {overlay} ")));
             let reported = host.get::<Status>("/v1/status")?.mtu == overlay;
-            Ok(if follow && reported { Look::Done(()) } else { Look::Missing(devices) })
+            Ok(if follow && reported { Progress::Done(()) } else { Progress::Missing(devices) })
         })
         .unwrap();
         took_within(&format!("underlay's MTU {underlay}, overlay follows"), changed.elapsed(), TARGET);
@@ -199,7 +199,7 @@ fn assert_repaired(host: &Host, what: &str, damage: &str, listing: Listing, obje
     eventually(DEADLINE, &format!("an event for the {what}"), || {
         let repairs = repairs(host).split_off(reported);
         let named = repairs.iter().any(|objects| objects.contains(object));
-        Ok(if named { Look::Done(()) } else { Look::Missing(format!("{object} in {repairs:?}")) })
+        Ok(if named { Progress::Done(()) } else { Progress::Missing(format!("{object} in {repairs:?}")) })
     })
     .unwrap();
 }
@@ -207,7 +207,7 @@ fn assert_repaired(host: &Host, what: &str, damage: &str, listing: Listing, obje
 fn wait_until_restored(host: &Host, listing: Listing, before: &str) {
     eventually(DEADLINE, "the original kernel objects", || {
         let now = listing(host);
-        Ok(if now == before { Look::Done(()) } else { Look::Missing(format!("{before}instead of\n{now}")) })
+        Ok(if now == before { Progress::Done(()) } else { Progress::Missing(format!("{before}instead of\n{now}")) })
     })
     .unwrap();
 }

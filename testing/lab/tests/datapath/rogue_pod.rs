@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meshwork_lab::{Host, Lab, Look, Namespace, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Progress, eventually, figure};
 
 /// Sends a high-preference router advertisement with a prefix (RFC 4861, section 4.2) on the given interface.
 const ADVERTISE: &str = "
@@ -25,7 +25,7 @@ fn a_pods_router_advertisement_is_ignored() {
     let blocked = wrong_sources(host);
     eventually(Duration::from_secs(10), "the advertisement to be dropped and counted", || {
         advertise(pod.namespace(), "eth0");
-        Ok(if wrong_sources(host) > blocked { Look::Done(()) } else { Look::Missing("a count".into()) })
+        Ok(if wrong_sources(host) > blocked { Progress::Done(()) } else { Progress::Missing("a count".into()) })
     })
     .unwrap();
     assert_eq!(learned(host), "", "routes and addresses from the pod");
@@ -38,7 +38,7 @@ fn a_pods_router_advertisement_is_ignored() {
     // Positive control and barrier: the same advertisement from the underlay, sent later, is accepted.
     eventually(Duration::from_secs(10), "the network's advertisement to be taken", || {
         advertise(lab.fabric().namespace(), "h1");
-        Ok(if learned(host).contains("dev eth0") { Look::Done(()) } else { Look::Missing(learned(host)) })
+        Ok(if learned(host).contains("dev eth0") { Progress::Done(()) } else { Progress::Missing(learned(host)) })
     })
     .unwrap();
     assert!(!learned(host).contains("dev mw"), "{}", learned(host));

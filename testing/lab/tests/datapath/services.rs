@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Done;
-use meshwork_api::service::{Offer, Services};
-use meshwork_lab::{Host, Lab, Look, Namespace, Pod, Running, eventually, took_within};
+use meshwork_api::service::{ServiceExports, Services};
+use meshwork_lab::{Host, Lab, Namespace, Pod, Progress, Running, eventually, took_within};
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
 
 use crate::support::wait_until;
@@ -82,8 +82,8 @@ fn dig(place: &Namespace, words: &[&str]) -> BTreeSet<String> {
 /// Waits for the one address of a name.
 fn address(place: &Namespace, name: &str, kind: &str) -> IpAddr {
     let look = || match dig(place, &[name, kind]).first().and_then(|reported| reported.parse().ok()) {
-        Some(address) => Ok(Look::Done(address)),
-        None => Ok(Look::Missing(format!("an address at {}", place.name()))),
+        Some(address) => Ok(Progress::Done(address)),
+        None => Ok(Progress::Missing(format!("an address at {}", place.name()))),
     };
     eventually(DEADLINE, name, look).unwrap()
 }
@@ -110,7 +110,7 @@ fn wait_for_backends(place: &Namespace, to: IpAddr, names: &[&str]) -> Duration 
     let wanted: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
     eventually(DEADLINE * 2, &format!("{wanted:?} to answer {}", place.name()), || {
         let answered: BTreeSet<String> = (0..6).filter_map(|_| fetch(place, to, 80).1).map(|(name, _)| name).collect();
-        Ok(if answered == wanted { Look::Done(()) } else { Look::Missing(format!("{answered:?}")) })
+        Ok(if answered == wanted { Progress::Done(()) } else { Progress::Missing(format!("{answered:?}")) })
     })
     .unwrap();
     started_at.elapsed()
@@ -176,7 +176,7 @@ fn a_service_is_reachable_from_all_clusters_and_prefers_local_endpoints() {
     three.meshctl(&["service", "withdraw", "web.shop"]).unwrap();
     eventually(DEADLINE, "the name to go", || {
         let reported = dig(pod, &[name]);
-        Ok(if reported.is_empty() { Look::Done(()) } else { Look::Missing(format!("{reported:?}")) })
+        Ok(if reported.is_empty() { Progress::Done(()) } else { Progress::Missing(format!("{reported:?}")) })
     })
     .unwrap();
     wait_for_backends(pod, v4, &[]);
@@ -199,7 +199,7 @@ fn plain_hosts_export_services_and_a_dead_hosts_endpoints_are_not_used() {
     }
     eventually(DEADLINE, "an exposed host to answer", || {
         let answer = request(client.namespace(), v4, 80);
-        Ok(if answer.is_some() { Look::Done(()) } else { Look::Missing("an answer".to_owned()) })
+        Ok(if answer.is_some() { Progress::Done(()) } else { Progress::Missing("an answer".to_owned()) })
     })
     .unwrap();
 
@@ -210,7 +210,7 @@ fn plain_hosts_export_services_and_a_dead_hosts_endpoints_are_not_used() {
     let killed = Instant::now();
     eventually(DEADLINE, "a reply from the other host", || {
         let latest = latest(&datagrams);
-        Ok(if latest == other { Look::Done(()) } else { Look::Missing(latest) })
+        Ok(if latest == other { Progress::Done(()) } else { Progress::Missing(latest) })
     })
     .unwrap();
     took_within(
@@ -231,14 +231,14 @@ fn a_headless_service_resolves_to_all_its_endpoints() {
             ServiceEndpoint { addresses: vec![pod.ipv4().unwrap()], hostname: "db-0".to_owned(), ports: vec![5432] };
         let ports = vec![ServicePort { name: "sql".to_owned(), protocol: 6, port: 5432 }];
         let record = ServiceRecord { since_s: 1, is_headless: true, ports, endpoints: vec![endpoint] };
-        let offer = Offer { source: "kubernetes".to_owned(), services: vec![(key, record)] };
+        let offer = ServiceExports { source: "kubernetes".to_owned(), services: vec![(key, record)] };
         let Done {} = host.api().post("/v1/services/offer", &offer).unwrap();
     }
     let place = pods[0].namespace();
     let addresses: BTreeSet<String> = pods.iter().map(|pod| pod.ipv4().unwrap().to_string()).collect();
     eventually(DEADLINE, "both endpoints", || {
         let reported = dig(place, &["db.shop.svc.clusterset.local"]);
-        Ok(if reported == addresses { Look::Done(()) } else { Look::Missing(format!("{reported:?}")) })
+        Ok(if reported == addresses { Progress::Done(()) } else { Progress::Missing(format!("{reported:?}")) })
     })
     .unwrap();
     let there = BTreeSet::from([pods[1].ipv4().unwrap().to_string()]);

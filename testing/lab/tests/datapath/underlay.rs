@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_api::model::{PathKind, Peers, Status};
-use meshwork_lab::{Host, Lab, Look, Nat, Pod, eventually, switching};
+use meshwork_lab::{Host, Lab, Nat, Pod, Progress, eventually, switching};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -206,7 +206,7 @@ fn resolvers(host: &Host, pod: &Pod) -> Vec<IpAddr> {
 #[track_caller]
 fn wait_until(host: &Host, what: &str, holds: impl Fn() -> bool) {
     let details = || format!("{:?}\n{}", status(host).reasons, host.log_tail());
-    eventually(TIMEOUT, what, || Ok(if holds() { Look::Done(()) } else { Look::Missing(details()) })).unwrap();
+    eventually(TIMEOUT, what, || Ok(if holds() { Progress::Done(()) } else { Progress::Missing(details()) })).unwrap();
 }
 
 /// Waits until the pod of the second host reaches every pod in both families.
@@ -215,7 +215,7 @@ fn wait_for_traffic(pods: &[Pod]) {
     for address in pods.iter().flat_map(|pod| [pod.ipv4().unwrap(), pod.ipv6().unwrap()]) {
         eventually(TIMEOUT, "a reply", || {
             let reply = pods[1].exec(["ping", "-n", "-c", "1", "-W", "0.3", &address.to_string()]);
-            Ok(reply.map_or_else(|error| Look::Missing(error.to_string()), Look::Done))
+            Ok(reply.map_or_else(|error| Progress::Missing(error.to_string()), Progress::Done))
         })
         .unwrap();
     }

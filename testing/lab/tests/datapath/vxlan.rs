@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use meshwork_api::model::{Path, PathKind, Paths, PeerState, Peers, Status, WireSeen};
+use meshwork_api::model::{EncryptionTestResult, Path, PathKind, Paths, PeerState, Peers, Status};
 use meshwork_lab::pcap::{Packet, contains};
 use meshwork_lab::switching;
-use meshwork_lab::{Host, Lab, Look, Ping, Pod, eventually, figure, took, took_within};
+use meshwork_lab::{Host, Lab, Ping, Pod, Progress, eventually, figure, took, took_within};
 
 use crate::support::{finish_capture, wait_for_ping};
 
@@ -134,7 +134,7 @@ fn vxlan_traffic_continues_while_a_daemon_stays_down() {
         let peers = lab.host(1).get::<Peers>("/v1/peers")?.peers;
         let dead = peers.iter().any(|peer| peer.nickname == "h2" && peer.state == PeerState::Dead);
         assert_eq!(pods[0].ping(pods[1].ipv4()?)?.received, 1, "meanwhile");
-        Ok(if dead { Look::Done(()) } else { Look::Missing(format!("{peers:?}")) })
+        Ok(if dead { Progress::Done(()) } else { Progress::Missing(format!("{peers:?}")) })
     })
     .unwrap();
     assert_eq!(answers(&pods[0], &pods[1]), [20, 20]);
@@ -160,7 +160,7 @@ fn a_restart_with_fewer_trusted_subnets_removes_untrusted_vxlan_paths() {
         let route = lab.host(1).exec(["ip", "route", "get", to.as_str()])?;
         let pairs = lab.host(1).exec(["nft", "list", "set", "inet", "meshwork", "clear4"])?;
         let closed = route.contains("dev meshwork0") && !pairs.contains("elements");
-        Ok(if closed { Look::Done(()) } else { Look::Missing(format!("{route}{pairs}")) })
+        Ok(if closed { Progress::Done(()) } else { Progress::Missing(format!("{route}{pairs}")) })
     })
     .unwrap();
     took("untrusted peer moved to encryption after the restart", started.elapsed());
@@ -179,7 +179,7 @@ fn requiring_encryption_removes_the_vxlan_path_and_device() {
     lab.wait_until_ready(DEADLINE).unwrap();
     eventually(DEADLINE, "the removal of the inherited device", || {
         let device = lab.host(1).exec(["ip", "link", "show", "meshwork-vx"]);
-        Ok(device.map_or(Look::Done(()), Look::Missing))
+        Ok(device.map_or(Progress::Done(()), Progress::Missing))
     })
     .unwrap();
     wait_for_ping(&pods[0], &pods[1]);
@@ -219,7 +219,7 @@ fn encryption_is_changed_by_takeovers_without_losing_a_packet() {
     let pods = [lab.host(1).pod("pod").unwrap(), lab.host(2).pod("pod").unwrap()];
     wait_for_kind(lab.host(1), "h2", PathKind::Vxlan);
     wait_for_kind(lab.host(2), "h1", PathKind::Vxlan);
-    wait_for_wire(lab.host(1), WireSeen::Clear);
+    wait_for_wire(lab.host(1), EncryptionTestResult::Clear);
     let to = pods[1].ipv4().unwrap();
     let pinging = std::thread::scope(|scope| {
         let pings = scope.spawn(|| Ping::to(to).count(1000).every(Duration::from_millis(10)).run(pods[0].namespace()));
@@ -236,15 +236,15 @@ fn encryption_is_changed_by_takeovers_without_losing_a_packet() {
     ));
     assert_eq!(pinging.received, 1000);
     assert!(!is_plaintext(&lab, &pods[0], &pods[1]));
-    wait_for_wire(lab.host(1), WireSeen::Sealed);
+    wait_for_wire(lab.host(1), EncryptionTestResult::Sealed);
 }
 
 /// Waits for this result of the node's encryption self-test.
-fn wait_for_wire(host: &Host, seen: WireSeen) {
+fn wait_for_wire(host: &Host, seen: EncryptionTestResult) {
     eventually(DEADLINE, &format!("{seen:?} on the wire"), || {
         let status: Status = host.get("/v1/status")?;
         let found = status.wire.as_ref().is_some_and(|wire| wire.seen == seen);
-        Ok(if found { Look::Done(()) } else { Look::Missing(format!("{:?}", status.wire)) })
+        Ok(if found { Progress::Done(()) } else { Progress::Missing(format!("{:?}", status.wire)) })
     })
     .unwrap();
 }
@@ -296,7 +296,7 @@ fn wait_for_kind(host: &Host, to: &str, kind: PathKind) {
         let found = path
             .as_ref()
             .is_some_and(|path| path.kind == kind && path.up && path.encrypted == (kind != PathKind::Vxlan));
-        Ok(if found { Look::Done(()) } else { Look::Missing(format!("{path:?}")) })
+        Ok(if found { Progress::Done(()) } else { Progress::Missing(format!("{path:?}")) })
     })
     .unwrap();
 }

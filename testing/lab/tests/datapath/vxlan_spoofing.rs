@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_api::model::PathKind;
-use meshwork_lab::{Host, Lab, Look, Namespace, Ping, Pod, eventually, figure, switching};
+use meshwork_lab::{Host, Lab, Namespace, Ping, Pod, Progress, eventually, figure, switching};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const OFF: &[&str] = &["--encryption", "off"];
@@ -132,7 +132,7 @@ fn a_permitted_host_cannot_nest_tunnels_or_spoof_local_pods() {
     // Positive control: from a permitted host, with a source that is not local.
     topology.forge(ally.namespace(), outer);
     eventually(DEADLINE, "the permitted packet", || {
-        Ok(if topology.received() > before { Look::Done(()) } else { Look::Missing("a datagram".into()) })
+        Ok(if topology.received() > before { Progress::Done(()) } else { Progress::Missing("a datagram".into()) })
     })
     .unwrap();
 }
@@ -153,7 +153,7 @@ fn refused_at_least(host: &Host, count: u64) {
         let listed = host.exec(["nft", "list", "counter", "inet", "meshwork", "clear_refused"])?;
         let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
         let refused: u64 = words.nth(1).and_then(|number| number.parse().ok()).unwrap();
-        Ok(if refused >= count { Look::Done(()) } else { Look::Missing(listed) })
+        Ok(if refused >= count { Progress::Done(()) } else { Progress::Missing(listed) })
     })
     .unwrap();
 }

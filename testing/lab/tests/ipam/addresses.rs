@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::check::{Check, FindingKind, Reclaimed};
 use meshwork_api::model::Leases;
-use meshwork_lab::{Host, Lab, Look, Namespace, Ping, eventually, took};
+use meshwork_lab::{Host, Lab, Namespace, Ping, Progress, eventually, took};
 use serde::de::DeserializeOwned;
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -26,7 +26,7 @@ fn pools_span_nodes_and_an_address_can_move_between_them() {
     let theirs = there.attach(&["--pool", "web", "--namespace", "shop", "--pod", "db"]);
     assert!(is_web(web) && is_web(theirs) && !is_web(plain), "{web} {theirs} {plain}");
     eventually(DEADLINE, "pods of one pool that reach each other", || {
-        Ok(if here.reaches(theirs) { Look::Done(()) } else { Look::Missing("no answer".into()) })
+        Ok(if here.reaches(theirs) { Progress::Done(()) } else { Progress::Missing("no answer".into()) })
     })
     .unwrap();
 
@@ -34,7 +34,7 @@ fn pools_span_nodes_and_an_address_can_move_between_them() {
     let claim = ["--ip", &theirs.to_string(), "--claim"];
     let refused = eventually(DEADLINE, "a refusal that names the pod", || {
         let message = moved.try_attach(&claim).unwrap_err();
-        Ok(if message.contains("shop/db") { Look::Done(message) } else { Look::Missing(message) })
+        Ok(if message.contains("shop/db") { Progress::Done(message) } else { Progress::Missing(message) })
     })
     .unwrap();
     assert!(refused.contains("smallest transferable block") && refused.contains("(h2)"), "{refused}");
@@ -84,7 +84,7 @@ fn inconsistent_leases_are_found_and_claimed_or_reclaimed() {
     gone.remove();
     eventually(DEADLINE, "a namespace whose link is gone as well", || {
         let found = host.get::<Check>("/v1/ipam/check")?.findings;
-        Ok(if found.is_empty() { Look::Missing("nothing is found".into()) } else { Look::Done(()) })
+        Ok(if found.is_empty() { Progress::Missing("nothing is found".into()) } else { Progress::Done(()) })
     })
     .unwrap();
     let found: Check = json(host, &["ipam", "check"], 1);

@@ -1,7 +1,7 @@
 //! A daemon that is killed at random during CNI calls keeps every acknowledged result and leaks nothing.
 //! `MESHWORK_SEED` selects the timing. The number of kills is a tenth of `MESHWORK_SCHEDULES`.
 
-use meshwork_lab::{faults, figure, kills};
+use meshwork_lab::{faults, faults::kills, figure};
 
 /// A tenth of a full run.
 const SCHEDULES: u32 = 200;

@@ -4,9 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use meshwork_api::event::{Event, Events, Happening};
+use meshwork_api::event::{Event, EventKind, Events};
 use meshwork_api::model::Leases;
-use meshwork_lab::{Host, Lab, Look, Pod, eventually, took};
+use meshwork_lab::{Host, Lab, Pod, Progress, eventually, took};
 
 use crate::support::wait_until;
 
@@ -40,7 +40,7 @@ fn only_leases_of_deleted_sandboxes_are_freed() {
         "{reported:?}"
     );
     let events: Events = host.get("/v1/events").unwrap();
-    let released = |event: &&Event| matches!(event.happening, Happening::LeaseReleased(_));
+    let released = |event: &&Event| matches!(event.happening, EventKind::LeaseReleased(_));
     let reasons: Vec<&str> = events.events.iter().filter(released).map(|event| event.reason.as_str()).collect();
     assert!(
         reasons.len() == 2 && reasons.iter().all(|reason| reason.contains("namespace and its link are gone")),
@@ -79,7 +79,7 @@ fn wait_for_release_events(host: &Host, count: usize) {
     });
     wait_until("the events of the released leases", || {
         let events = host.get::<Events>("/v1/events").unwrap().events;
-        events.iter().filter(|event| matches!(event.happening, Happening::LeaseReleased(_))).count() >= count
+        events.iter().filter(|event| matches!(event.happening, EventKind::LeaseReleased(_))).count() >= count
     });
 }
 
@@ -88,7 +88,7 @@ fn wait_for(host: &Host, expected: &[String]) {
         let held: Leases = host.get("/v1/pods")?;
         let mut held: Vec<String> = held.leases.into_iter().map(|lease| lease.sandbox).collect();
         held.sort();
-        Ok(if held == expected { Look::Done(()) } else { Look::Missing(format!("{held:?}, not {expected:?}")) })
+        Ok(if held == expected { Progress::Done(()) } else { Progress::Missing(format!("{held:?}, not {expected:?}")) })
     })
     .unwrap();
 }

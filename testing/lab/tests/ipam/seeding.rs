@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Ipam, IpamState, Status};
-use meshwork_lab::{Host, Lab, Look, eventually, took};
+use meshwork_lab::{Host, Lab, Progress, eventually, took};
 
 const DEADLINE: Duration = Duration::from_secs(40);
 
@@ -82,7 +82,11 @@ fn partitioned_hosts_elect_the_seed_with_an_external_program() {
 
     let ready = |host: &&Host| host.get::<Status>("/v1/status").is_ok_and(|status| status.ready);
     let maker = eventually(DEADLINE, "a ring", || {
-        Ok(lab.hosts().iter().find(ready).map_or_else(|| Look::Missing("a host that is ready".into()), Look::Done))
+        Ok(lab
+            .hosts()
+            .iter()
+            .find(ready)
+            .map_or_else(|| Progress::Missing("a host that is ready".into()), Progress::Done))
     });
     let maker = maker.unwrap();
     let others = || lab.hosts().iter().filter(|host| host.number() != maker.number());
@@ -97,9 +101,9 @@ fn partitioned_hosts_elect_the_seed_with_an_external_program() {
 fn becomes_ready(host: &Host) {
     let ready = eventually(DEADLINE, &format!("{} to be ready", host.number()), || {
         Ok(match host.get::<Status>("/v1/status") {
-            Ok(status) if status.ready => Look::Done(()),
-            Ok(status) => Look::Missing(status.reasons.join("; ")),
-            Err(error) => Look::Missing(error.to_string()),
+            Ok(status) if status.ready => Progress::Done(()),
+            Ok(status) => Progress::Missing(status.reasons.join("; ")),
+            Err(error) => Progress::Missing(error.to_string()),
         })
     });
     ready.unwrap();
@@ -110,10 +114,10 @@ fn wait_for_reason(host: &Host, reason: &str) {
     let reported = eventually(DEADLINE, &format!("{} to say {reason:?}", host.number()), || {
         Ok(match host.get::<Ipam>("/v1/ipam") {
             Ok(ipam) if ipam.summary.reason.contains(reason) && ipam.summary.state == IpamState::Waiting => {
-                Look::Done(())
+                Progress::Done(())
             }
-            Ok(ipam) => Look::Missing(ipam.summary.reason),
-            Err(error) => Look::Missing(error.to_string()),
+            Ok(ipam) => Progress::Missing(ipam.summary.reason),
+            Err(error) => Progress::Missing(error.to_string()),
         })
     });
     reported.unwrap();

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use meshwork_api::service::{Services, SharedService};
-use meshwork_lab::{Host, Lab, Look, Programs, Running, eventually, took_within};
+use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually, took_within};
 use serde_json::{Value, json};
 
 use crate::server::{ApiServer, WITHOUT_ACCOUNTS};
@@ -64,7 +64,7 @@ fn exports_get_conditions(api: &ApiServer, host: &Host) {
             let found = exports.iter().find(|export| export["metadata"]["name"] == name).unwrap();
             let conditions = found["status"]["conditions"].as_array().cloned().unwrap_or_default();
             let message: Vec<_> = conditions.iter().map(|one| one["reason"].as_str().unwrap_or_default()).collect();
-            Ok(if message == reasons { Look::Done(()) } else { Look::Missing(format!("{name}: {message:?}")) })
+            Ok(if message == reasons { Progress::Done(()) } else { Progress::Missing(format!("{name}: {message:?}")) })
         })
         .unwrap();
     }
@@ -84,9 +84,9 @@ fn imports_follow(api: &ApiServer, host: &Host, address: &str) {
         let is_there =
             matches!(&imports[..], [import] if import["metadata"]["name"] == "web") && addresses == [address];
         Ok(if is_there {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(format!("{imports:?} {addresses:?} {}", host.log_tail()))
+            Progress::Missing(format!("{imports:?} {addresses:?} {}", host.log_tail()))
         })
     })
     .unwrap();
@@ -118,7 +118,7 @@ fn start_node(host: &Host, api: &ApiServer) -> Running {
     host.start_with(&flags(host, api).each_ref().map(String::as_str)).unwrap();
     let folder = host.directory();
     let config = api.kubeconfig_in(&folder, "lab");
-    let program = Programs::find().unwrap().mesh_cluster;
+    let program = Binaries::find().unwrap().mesh_cluster;
     let words = [("--node", name), ("--socket", host.socket().display().to_string())];
     let folders = ["--plugins", "--networks"].map(|flag| (flag, folder.join("cni").display().to_string()));
     let words = words.into_iter().chain(folders).flat_map(|(flag, value)| [flag.to_owned(), value]);
@@ -176,9 +176,9 @@ fn wait_for(host: &Host, name: &str, wanted: &[(&str, &str)]) {
                 .collect::<BTreeSet<_>>()
         });
         Ok(if known.as_ref() == Some(&wanted) {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(format!("{name} on {}: {known:?} instead of {wanted:?}", host.number()))
+            Progress::Missing(format!("{name} on {}: {known:?} instead of {wanted:?}", host.number()))
         })
     })
     .unwrap();
@@ -186,7 +186,7 @@ fn wait_for(host: &Host, name: &str, wanted: &[(&str, &str)]) {
 
 fn wait_until_gone(host: &Host, name: &str) {
     eventually(TIMEOUT, "a Service to be shared no more", || {
-        Ok(shared(host, name).map_or(Look::Done(()), |service| Look::Missing(format!("{service:?}"))))
+        Ok(shared(host, name).map_or(Progress::Done(()), |service| Progress::Missing(format!("{service:?}"))))
     })
     .unwrap();
 }

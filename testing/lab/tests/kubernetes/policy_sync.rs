@@ -12,7 +12,7 @@ use meshwork_api::model::Leases;
 use meshwork_api::policy::{MeshPods, NodePods};
 use meshwork_lab::faults::seed;
 use meshwork_lab::random::Random;
-use meshwork_lab::{Host, Lab, Look, Namespace, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Progress, eventually, figure};
 use meshwork_npc::ruleset::Ruleset;
 use meshwork_npc::script::whole;
 use meshwork_npc::{MeshNode, PodName, Source, Sources, compile, manifest};
@@ -61,7 +61,7 @@ fn incremental_updates_match_a_ruleset_compiled_from_scratch() {
         let (started_at, wanted) = (Instant::now(), from_scratch(&scratch, host, &api, &objects));
         eventually(TIMEOUT, "rules as from scratch", || {
             let matches = host.namespace().policy_rules().is_ok_and(|rules| rules == wanted);
-            Ok(if matches { Look::Done(()) } else { Look::Missing(format!("change {number}, of {applied:?}")) })
+            Ok(if matches { Progress::Done(()) } else { Progress::Missing(format!("change {number}, of {applied:?}")) })
         })
         .unwrap();
         slowest = slowest.max(started_at.elapsed());

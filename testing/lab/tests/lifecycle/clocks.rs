@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Connections, Leases, Paths, PeerState, Peers};
-use meshwork_lab::{Builder, Host, Lab, Look, Ping, Pod, Running, eventually, figure, took_within};
+use meshwork_lab::{Builder, Host, Lab, Ping, Pod, Progress, Running, eventually, figure, took_within};
 use meshwork_sys::process::Signal;
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ fn a_suspended_daemon_recovers_with_the_same_incarnation() {
     eventually(SLEEP, "a peer that misses the sleeper", || {
         let peers: Peers = other.get("/v1/peers")?;
         let missed = peers.peers.iter().any(|peer| peer.state != PeerState::Alive);
-        Ok(if missed { Look::Done(()) } else { Look::Missing(format!("{peers:?}")) })
+        Ok(if missed { Progress::Done(()) } else { Progress::Missing(format!("{peers:?}")) })
     })
     .unwrap();
     thread::sleep(SLEEP.saturating_sub(asleep.elapsed()));
@@ -59,7 +59,7 @@ fn a_suspended_daemon_recovers_with_the_same_incarnation() {
     let answers = |from: &Pod, to: &Pod| Ping::to(to.ipv4().unwrap()).run(from.namespace()).unwrap().received == 1;
     eventually(DEADLINE, "pods that reach each other", || {
         let reached = answers(&pods[0], &pods[1]) && answers(&pods[1], &pods[0]);
-        Ok(if reached { Look::Done(()) } else { Look::Missing("an answer".into()) })
+        Ok(if reached { Progress::Done(()) } else { Progress::Missing("an answer".into()) })
     })
     .unwrap();
     let took = awake.elapsed();
@@ -117,7 +117,7 @@ fn shows_in_the_log(host: &Host, days: i32) {
         let log = fs::read_to_string(host.log()).unwrap();
         let new: Vec<&str> = log.lines().skip(before).collect();
         let dated = new.iter().any(|line| line.starts_with(&year) && line.contains("secret"));
-        Ok(if dated { Look::Done(()) } else { Look::Missing(format!("{year} in {new:?}")) })
+        Ok(if dated { Progress::Done(()) } else { Progress::Missing(format!("{year} in {new:?}")) })
     })
     .unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use meshwork_api::event::{Event, Events, Happening};
+use meshwork_api::event::{Event, EventKind, Events};
 use meshwork_api::model::{ConnectionState, Connections, Status};
 use meshwork_lab::topology::HostNumber;
 use meshwork_lab::{Host, Lab, Pod, took, took_within};
@@ -104,7 +104,7 @@ fn assert_clone_is_refused(lab: &Lab) {
 fn has_refusal_event(host: &Host, copy: &Host) -> bool {
     let events: Events = host.get("/v1/events").unwrap();
     let copies = |event: &Event| match event.happening {
-        Happening::CopyRefused { address, .. } => address.ip() == copy.number().address4(),
+        EventKind::CopyRefused { address, .. } => address.ip() == copy.number().address4(),
         _ => false,
     };
     events.events.iter().any(|event| copies(event) && event.reason.contains("started earlier"))

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Leases, Status};
-use meshwork_lab::{Host, Lab, Link, Look, Nat, Ping, eventually, took};
+use meshwork_lab::{Host, Lab, Link, Nat, Ping, Progress, eventually, took};
 
 use crate::support::{min_rtt_ms, wait_for_ping};
 
@@ -52,7 +52,7 @@ fn a_paused_daemon_stays_stopped_until_resumed() {
     let host = lab.host(1);
     host.pause().unwrap();
     eventually(DEADLINE, "a stopped daemon", || {
-        Ok(if stopped(host) { Look::Done(()) } else { Look::Missing("it runs".into()) })
+        Ok(if stopped(host) { Progress::Done(()) } else { Progress::Missing("it runs".into()) })
     })
     .unwrap();
     host.snapshot().unwrap();
@@ -98,7 +98,7 @@ fn peer_id(host: &Host) -> String {
 fn wait_for_daemon(host: &Host) {
     eventually(DEADLINE, "a daemon that answers", || {
         let answered = host.get::<Status>("/v1/status");
-        Ok(answered.map_or_else(|error| Look::Missing(error.to_string()), |_| Look::Done(())))
+        Ok(answered.map_or_else(|error| Progress::Missing(error.to_string()), |_| Progress::Done(())))
     })
     .unwrap();
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use meshwork_lab::{Host, Lab, Programs};
+use meshwork_lab::{Binaries, Host, Lab};
 use serde_json::Value;
 
 /// Each binary with its variable prefix and required arguments.
@@ -12,7 +12,7 @@ const DAEMONS: [(&str, &str, &str); 3] =
 
 /// Runs a shell command in the host's directory, with our binaries in `PATH`. Returns the exit status and all output.
 fn shell(host: &Host, command: &str) -> (Option<i32>, String) {
-    let meshd = Programs::find().unwrap().meshd;
+    let meshd = Binaries::find().unwrap().meshd;
     let (directory, binaries) = (host.directory(), meshd.parent().unwrap());
     let script = format!("cd {directory:?} && export PATH={binaries:?}:$PATH && {command} 2>&1");
     let output = host.namespace().output(["timeout", "60", "sh", "-c", &script]).unwrap();

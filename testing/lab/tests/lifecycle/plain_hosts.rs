@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use meshwork_api::model::{PeerState, Peers};
-use meshwork_lab::{Lab, Look, Programs, administer, eventually};
+use meshwork_lab::{Binaries, Lab, Progress, administer, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -92,7 +92,7 @@ fn the_package_has_what_its_service_starts() {
     let folder = tempfile::tempdir().unwrap();
     let [bin, package, root] = ["bin", "meshwork.deb", "root"].map(|name| folder.path().join(name));
     fs::create_dir(&bin).unwrap();
-    symlink(Programs::find().unwrap().meshctl, bin.join("meshctl")).unwrap();
+    symlink(Binaries::find().unwrap().meshctl, bin.join("meshctl")).unwrap();
     for program in ["meshd", "mesh-npc", "mesh-cni"] {
         fs::copy("/bin/true", bin.join(program)).unwrap();
     }
@@ -171,7 +171,7 @@ fn joins_and_leaves(name: &str, resolving: &Resolving) {
     eventually(DEADLINE, "the host to be a member", || {
         let found = member()?;
         let is_there = found.as_ref().is_some_and(|peer| peer.state == PeerState::Alive && !peer.overlay.is_empty());
-        Ok(if is_there { Look::Done(()) } else { Look::Missing(format!("{found:?}")) })
+        Ok(if is_there { Progress::Done(()) } else { Progress::Missing(format!("{found:?}")) })
     })
     .unwrap();
     fs::write(&go, "").unwrap();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Ipam, Leases, Status};
-use meshwork_lab::{Lab, Look, Pod, eventually, took_within};
+use meshwork_lab::{Lab, Pod, Progress, eventually, took_within};
 
 use crate::support::can_ping;
 
@@ -27,7 +27,7 @@ fn a_killed_daemon_is_back_with_its_pods() {
     eventually(Duration::from_secs(20), "pods of the killed host reachable", || {
         let (own, others) = (&pods[1], [&pods[0], &pods[2]]);
         let silent = others.iter().any(|other| !can_ping(other, own) || !can_ping(own, other));
-        Ok(if silent { Look::Missing("an answer".into()) } else { Look::Done(()) })
+        Ok(if silent { Progress::Missing("an answer".into()) } else { Progress::Done(()) })
     })
     .unwrap();
     let took = started.elapsed();
@@ -84,7 +84,7 @@ fn a_daemon_exits_when_its_device_is_deleted_and_the_next_recreates_it() {
     lab.host(1).start().unwrap();
     lab.wait_until_ready(Duration::from_secs(20)).unwrap();
     eventually(Duration::from_secs(20), "pods reachable again", || {
-        Ok(if can_ping(&one, &other) { Look::Done(()) } else { Look::Missing("an answer".into()) })
+        Ok(if can_ping(&one, &other) { Progress::Done(()) } else { Progress::Missing("an answer".into()) })
     })
     .unwrap();
     took_within("device recreated and pods reachable", started.elapsed(), TARGET);

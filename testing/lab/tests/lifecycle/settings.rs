@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meshwork_api::model::Status;
 use meshwork_identity::Invitation;
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -57,7 +57,7 @@ fn wait_for_report(host: &Host, subcommand: &str) {
         let output = host.namespace().output(host.meshctl_line(&[subcommand]))?;
         let is_named =
             output.status.code() == Some(1) && String::from_utf8_lossy(&output.stdout).contains("--kubeconfig");
-        Ok(if is_named { Look::Done(()) } else { Look::Missing(format!("{output:?}")) })
+        Ok(if is_named { Progress::Done(()) } else { Progress::Missing(format!("{output:?}")) })
     })
     .unwrap();
 }

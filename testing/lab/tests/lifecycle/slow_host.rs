@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use meshwork_api::event::{Events, Happening};
+use meshwork_api::event::{EventKind, Events};
 use meshwork_api::model::{PeerState, Peers, Status};
-use meshwork_lab::{Host, Lab, Look, eventually, took, took_within};
+use meshwork_lab::{Host, Lab, Progress, eventually, took, took_within};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Longer than the link liveness timeout.
@@ -45,7 +45,7 @@ fn a_blocked_host_read_does_not_block_the_daemon() {
     fs::remove_file(&slow_while).unwrap();
     let quick = Instant::now();
     eventually(DEADLINE, "the address that was added", || {
-        Ok(if has_address_event(host, "198.19.7.8") { Look::Done(()) } else { Look::Missing("it".into()) })
+        Ok(if has_address_event(host, "198.19.7.8") { Progress::Done(()) } else { Progress::Missing("it".into()) })
     })
     .unwrap();
     took("new address reported after the read was unblocked", quick.elapsed());
@@ -54,7 +54,7 @@ fn a_blocked_host_read_does_not_block_the_daemon() {
 fn has_address_event(host: &Host, address: &str) -> bool {
     let events: Events = host.get("/v1/events").unwrap();
     events.events.iter().any(|event| match &event.happening {
-        Happening::UnderlayChanged { addresses, .. } => addresses.iter().any(|known| known.to_string() == address),
+        EventKind::UnderlayChanged { addresses, .. } => addresses.iter().any(|known| known.to_string() == address),
         _ => false,
     })
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Leases, Status};
-use meshwork_lab::{Host, Lab, Look, Pod, eventually, figure, took};
+use meshwork_lab::{Host, Lab, Pod, Progress, eventually, figure, took};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// In megabytes. An empty database needs about two, and the file system one.
@@ -122,7 +122,7 @@ fn assert_leases_are_durable(lab: &Lab, pods: &[Pod; 2]) {
     assert_eq!(leases(node), held);
     figure(format_args!("{held} of {held} leases still held by the next daemon"));
     eventually(DEADLINE, "pods that talk", || {
-        Ok(if answers(pods) { Look::Done(()) } else { Look::Missing("an answer".into()) })
+        Ok(if answers(pods) { Progress::Done(()) } else { Progress::Missing("an answer".into()) })
     })
     .unwrap();
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::event::{Event, Events, Happening};
+use meshwork_api::event::{Event, EventKind, Events};
 use meshwork_api::model::{Leases, PathKind, Paths, Status};
-use meshwork_lab::numbered::{Flow, flow_while};
-use meshwork_lab::{Host, Lab, Look, Ping, Pod, Takeover, eventually, figure, switching, took_within};
+use meshwork_lab::sequenced::{Flow, flow_while};
+use meshwork_lab::{Host, Lab, Ping, Pod, Progress, Takeover, eventually, figure, switching, took_within};
 use meshwork_sys::handover;
 use meshwork_wire::frame;
 
@@ -117,7 +117,7 @@ impl Before {
         }
         assert_eq!(after.events[..self.events.len()], self.events, "no event is forgotten");
         assert!(after.events.iter().zip(0..).all(|(event, number)| event.sequence == number), "nor a number left out");
-        let freed = |event: &Event| matches!(event.happening, Happening::LeaseReleased(_));
+        let freed = |event: &Event| matches!(event.happening, EventKind::LeaseReleased(_));
         assert!(!after.events.iter().any(freed), "no lease was given back");
     }
 }
@@ -218,7 +218,7 @@ fn refuse_a_second(host: &Host) {
 fn connect_as_successor(host: &Host) -> UnixStream {
     eventually(DEADLINE, "a takeover channel", || {
         let channel = Client::new(host.socket()).upgrade("/v1/takeover", "meshwork-takeover");
-        Ok(channel.map_or_else(|error| Look::Missing(error.to_string()), Look::Done))
+        Ok(channel.map_or_else(|error| Progress::Missing(error.to_string()), Progress::Done))
     })
     .unwrap()
 }
@@ -336,8 +336,8 @@ fn wait_for_traffic(&[one, other]: &[&Pod; 2]) {
     eventually(DEADLINE, "pods reach each other", || {
         let answers = [(one, other), (other, one)].map(|(from, to)| from.ping(to.ipv4()?).map(|echo| echo.received));
         Ok(match answers {
-            [Ok(1), Ok(1)] => Look::Done(()),
-            silent => Look::Missing(format!("{silent:?}")),
+            [Ok(1), Ok(1)] => Progress::Done(()),
+            silent => Progress::Missing(format!("{silent:?}")),
         })
     })
     .unwrap();

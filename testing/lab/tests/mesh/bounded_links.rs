@@ -5,7 +5,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Connection, ConnectionState, Connections, PeerState, Peers};
-use meshwork_lab::{Builder, Host, Lab, Look, Pod, eventually};
+use meshwork_lab::{Builder, Host, Lab, Pod, Progress, eventually};
 
 const HOSTS: u16 = 21;
 
@@ -77,7 +77,7 @@ fn wait_for_peers(lab: &Lab, host: &Host, others: usize) {
     eventually(DEADLINE, &format!("{} of {} to see {others} others", host.number(), lab.name()), || {
         let peers = host.get::<Peers>("/v1/peers").map(|peers| peers.peers).unwrap_or_default();
         let alive = peers.iter().filter(|peer| !peer.is_self && peer.state == PeerState::Alive).count();
-        Ok(if alive == others { Look::Done(()) } else { Look::Missing(format!("it sees {alive}")) })
+        Ok(if alive == others { Progress::Done(()) } else { Progress::Missing(format!("it sees {alive}")) })
     })
     .unwrap();
 }
@@ -88,7 +88,7 @@ fn wait_for_incarnation(host: &Host, incarnation: u64, members: usize) {
         let peers = host.get::<Peers>("/v1/peers").map(|peers| peers.peers).unwrap_or_default();
         let known =
             peers.iter().filter(|peer| peer.incarnation == incarnation && peer.state == PeerState::Alive).count();
-        Ok(if known == members { Look::Done(()) } else { Look::Missing(format!("it knows {known}")) })
+        Ok(if known == members { Progress::Done(()) } else { Progress::Missing(format!("it knows {known}")) })
     })
     .unwrap();
 }
@@ -99,7 +99,7 @@ fn a_newcomer_is_redirected_and_joins(lab: &Lab) {
     wait_for_peers(lab, newcomer, 20);
     eventually(DEADLINE, "enough links of the newcomer", || {
         let count = links(newcomer).len();
-        Ok(if count >= 6 { Look::Done(()) } else { Look::Missing(format!("it has {count}")) })
+        Ok(if count >= 6 { Progress::Done(()) } else { Progress::Missing(format!("it has {count}")) })
     })
     .unwrap();
     // It retries periodically and is redirected each time.
@@ -108,7 +108,11 @@ fn a_newcomer_is_redirected_and_joins(lab: &Lab) {
             connections(newcomer).into_iter().filter(|link| link.state == ConnectionState::Redirected).collect();
         let reported =
             |link: &Connection| link.reason.contains("is at its connection limit") && link.retry_in_s.is_some();
-        Ok(if sent.len() == 1 && reported(&sent[0]) { Look::Done(()) } else { Look::Missing(format!("{sent:?}")) })
+        Ok(if sent.len() == 1 && reported(&sent[0]) {
+            Progress::Done(())
+        } else {
+            Progress::Missing(format!("{sent:?}"))
+        })
     })
     .unwrap();
     assert_eq!(links(lab.host(1)).len(), MAX_LINKS);
@@ -121,7 +125,7 @@ fn wait_for_enough_links(host: &Host) {
         let asked = |link: &&Connection| !link.targets.is_empty() || link.reason.contains("configured target");
         let unasked = links.iter().filter(|link| !asked(link)).count();
         assert!(links.len() < HOSTS as usize - 1 && unasked <= MAX_LINKS, "{}: {links:?}", host.number());
-        Ok(if links.len() >= 6 { Look::Done(()) } else { Look::Missing(format!("it has {}", links.len())) })
+        Ok(if links.len() >= 6 { Progress::Done(()) } else { Progress::Missing(format!("it has {}", links.len())) })
     })
     .unwrap();
 }
@@ -147,7 +151,7 @@ fn all_reach_all(pods: &[Pod]) {
                 missing.remove(&(from, if source.is_ipv4() { pod.ipv4()? } else { pod.ipv6()? }));
             }
         }
-        Ok(if missing.is_empty() { Look::Done(()) } else { Look::Missing(format!("{missing:?}")) })
+        Ok(if missing.is_empty() { Progress::Done(()) } else { Progress::Missing(format!("{missing:?}")) })
     })
     .unwrap();
 }

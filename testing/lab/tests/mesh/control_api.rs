@@ -133,9 +133,9 @@ fn the_log_changes_at_run_time(host: &Host) {
     host.meshctl(&["connect", "127.0.0.1:9"]).unwrap();
     meshwork_lab::eventually(std::time::Duration::from_secs(30), "a line at debug level", || {
         Ok(if says(" DEBUG ") {
-            meshwork_lab::Look::Done(())
+            meshwork_lab::Progress::Done(())
         } else {
-            meshwork_lab::Look::Missing("none yet".to_owned())
+            meshwork_lab::Progress::Missing("none yet".to_owned())
         })
     })
     .unwrap();

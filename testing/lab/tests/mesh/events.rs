@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meshwork_api::model::Peers;
-use meshwork_lab::{Host, Lab, Look, Running, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, Running, eventually, figure};
 use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(40);
@@ -35,8 +35,8 @@ impl Stream {
             let lines = self.lines();
             let found = lines.iter().enumerate().skip(after).find(|(_, line)| is_it(line));
             Ok(match found {
-                Some((place, line)) => Look::Done((line.clone(), place + 1)),
-                None => Look::Missing(format!("{:#?}", lines.get(after..).unwrap_or_default())),
+                Some((place, line)) => Progress::Done((line.clone(), place + 1)),
+                None => Progress::Missing(format!("{:#?}", lines.get(after..).unwrap_or_default())),
             })
         })
         .unwrap()

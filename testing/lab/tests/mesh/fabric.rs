@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_lab::topology::LabName;
-use meshwork_lab::{Error, Lab, Namespace, Ping, remains};
+use meshwork_lab::{Error, Lab, Namespace, Ping, cleanup};
 
 use crate::support::{finish_capture, wait_until};
 
@@ -91,10 +91,10 @@ fn a_lab_that_goes_out_of_scope_leaves_nothing() {
     let lab = Lab::build("fabricend").unwrap().hosts(2).without_daemons().unwrap();
     let namespace = lab.host(1).namespace().path();
     let straggler = lab.host(1).namespace().spawn(["sleep", "600"], &lab.host(1).log()).unwrap();
-    assert!(namespace.exists() && remains::labs().unwrap().contains(&name));
+    assert!(namespace.exists() && cleanup::labs().unwrap().contains(&name));
     drop(lab);
     assert!(!namespace.exists() && !name.directory().exists());
-    assert!(!remains::labs().unwrap().contains(&name));
+    assert!(!cleanup::labs().unwrap().contains(&name));
     drop(straggler);
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meshwork_lab::faults::{self, Action, Fault, Faults, WHOLE_DEADLINE};
+use meshwork_lab::faults::{self, Action, Fault, Faults, RECOVERY_TIMEOUT};
 use meshwork_lab::{Lab, figure, took};
 
 const HOSTS: u16 = 4;
@@ -17,7 +17,7 @@ fn a_mesh_recovers_from_random_faults() {
     let schedule = faults::schedule(seed, HOSTS, DURATION);
     faults.carry_out(&schedule).unwrap();
     faults.mend().unwrap();
-    let mended = faults.wait_until_whole(WHOLE_DEADLINE).unwrap();
+    let mended = faults.wait_until_whole(RECOVERY_TIMEOUT).unwrap();
     figure(format_args!("{} faults survived, {} pods live, nothing left over", schedule.len(), faults.pods()));
     took("mesh recovered after the last fault", mended);
 }
@@ -30,6 +30,6 @@ fn a_pod_deleted_while_its_daemon_is_down_leaves_nothing() {
     let mut faults = Faults::new(&lab);
     faults.carry_out(&actions.map(|action| Fault { at: Duration::ZERO, action })).unwrap();
     faults.mend().unwrap();
-    faults.wait_until_whole(WHOLE_DEADLINE).unwrap();
+    faults.wait_until_whole(RECOVERY_TIMEOUT).unwrap();
     assert_eq!(faults.pods(), 1);
 }

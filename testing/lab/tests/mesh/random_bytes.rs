@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, eventually, figure};
 
 use crate::support::wait_until_healthy;
 
@@ -34,7 +34,7 @@ fn random_bytes_on_the_port_and_the_socket_are_counted_and_ignored() {
         let counted = dropped(host).saturating_sub(drops);
         // Half of them have our header, and all fit in the socket buffer.
         let enough = counted >= DATAGRAMS as u64 / 4;
-        Ok(if enough { Look::Done(counted) } else { Look::Missing(format!("more drops than {counted}")) })
+        Ok(if enough { Progress::Done(counted) } else { Progress::Missing(format!("more drops than {counted}")) })
     })
     .unwrap();
     wait_until_healthy(host);

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use meshwork_lab::{Look, Programs, eventually};
+use meshwork_lab::{Binaries, Progress, eventually};
 
 /// The user's commands. The trap removes the lab even on failure.
 const SCRIPT: &str = r#"
@@ -39,7 +39,7 @@ exec setpriv --reuid 65534 --regid 65534 --clear-groups env -i PATH="$PATH" MESH
 
 #[test]
 fn an_unprivileged_user_has_a_mesh_of_two_hosts() {
-    let programs = Programs::find().unwrap();
+    let programs = Binaries::find().unwrap();
     let mut stage = Command::new("unshare");
     // Named after this process, to tell its namespace holder from those of other tests.
     let folder = format!("/mnt/{}", std::process::id());
@@ -52,7 +52,7 @@ fn an_unprivileged_user_has_a_mesh_of_two_hosts() {
     assert!(!Path::new("/run/meshlab/rootless").exists(), "the rootless lab is invisible outside its namespace");
     eventually(Duration::from_secs(5), "the exit of the namespace holder", || {
         let keepers = keepers();
-        Ok(if keepers.contains(&folder) { Look::Missing(keepers) } else { Look::Done(()) })
+        Ok(if keepers.contains(&folder) { Progress::Missing(keepers) } else { Progress::Done(()) })
     })
     .unwrap();
 }
@@ -64,7 +64,7 @@ fn where_user_namespaces_are_refused_it_says_what_to_change() {
     let script = "echo 0 > /proc/sys/user/max_user_namespaces && exec \"$0\" --rootless up --hosts 1 --name refused";
     // The checkout may belong to a user who is not mapped in the new namespace.
     let meshlab = runtime.path().join("meshlab-copy");
-    std::fs::copy(Programs::find().unwrap().meshlab, &meshlab).unwrap();
+    std::fs::copy(Binaries::find().unwrap().meshlab, &meshlab).unwrap();
     let mut refused = Command::new("unshare");
     refused.args(["--user", "--map-root-user", "sh", "-c", script]).arg(meshlab);
     let output = refused.env("XDG_RUNTIME_DIR", runtime.path()).output().unwrap();

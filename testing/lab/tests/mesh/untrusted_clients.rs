@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, Ping, Pod, Programs, eventually, figure, took};
+use meshwork_lab::{Binaries, Host, Lab, Ping, Pod, Progress, eventually, figure, took};
 use rustls::Side;
 use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{Keys, Version};
@@ -60,7 +60,7 @@ fn ten_thousand_half_open_connections_to_the_socket_leave_nothing_behind() {
     assert_working(host, &pods);
     let left = eventually(DEADLINE, "connections that are gone", || {
         let left = descriptors(host).saturating_sub(open);
-        Ok(if left < BATCH { Look::Done(left) } else { Look::Missing(format!("{left} more descriptors")) })
+        Ok(if left < BATCH { Progress::Done(left) } else { Progress::Missing(format!("{left} more descriptors")) })
     })
     .unwrap();
     let grown = memory_kib(host).saturating_sub(memory);
@@ -82,7 +82,7 @@ fn a_daemon_out_of_descriptors_logs_it_keeps_forwarding_and_recovers() {
         let reported = fs::read_to_string(host.log()).unwrap();
         let reported =
             reported.lines().any(|line| line.contains("accept error") && line.contains("Too many open files"));
-        Ok(if reported { Look::Done(()) } else { Look::Missing(host.log_tail()) })
+        Ok(if reported { Progress::Done(()) } else { Progress::Missing(host.log_tail()) })
     })
     .unwrap();
     let unheard = host.namespace().output(host.meshctl_line(&["--timeout", "1", "status"])).unwrap();
@@ -93,7 +93,7 @@ fn a_daemon_out_of_descriptors_logs_it_keeps_forwarding_and_recovers() {
     drop(batch);
     eventually(DEADLINE, "an API that answers", || {
         let answer = host.get::<Status>("/v1/status");
-        Ok(answer.map_or_else(|error| Look::Missing(error.to_string()), |_| Look::Done(())))
+        Ok(answer.map_or_else(|error| Progress::Missing(error.to_string()), |_| Progress::Done(())))
     })
     .unwrap();
     took("API back after its descriptors were let go", freed.elapsed());
@@ -111,7 +111,7 @@ fn the_socket_is_root_only_and_other_users_get_a_clear_error() {
         fs::set_permissions(directory, Permissions::from_mode(0o711)).unwrap();
     }
     let meshctl = host.directory().join("meshctl");
-    fs::copy(Programs::find().unwrap().meshctl, &meshctl).unwrap();
+    fs::copy(Binaries::find().unwrap().meshctl, &meshctl).unwrap();
     let user = ["setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups"].map(Into::into);
     let command = [meshctl.into(), "--socket".into(), host.socket().into(), "status".into()];
     let output = host.namespace().output(user.into_iter().chain::<[std::ffi::OsString; 4]>(command)).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meshwork_api::model::{ConnectionState, Connections, Direction, Paths, Peers, Status};
-use meshwork_lab::{Host, Lab, Look, Ping, eventually, figure};
+use meshwork_lab::{Host, Lab, Ping, Progress, eventually, figure};
 
 const OTHER_SECRET: &str = "7777777777777777777777777777777777777777777777777777777777777777";
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -63,9 +63,9 @@ fn refusals(connections: &Connections, direction: Direction) -> impl Iterator<It
 fn wait_for(host: &Host, what: &str, holds: impl Fn(&Host) -> meshwork_lab::Result<bool>) {
     eventually(DEADLINE, what, || {
         Ok(match holds(host) {
-            Ok(true) => Look::Done(()),
-            Ok(false) => Look::Missing(host.log_tail()),
-            Err(error) => Look::Missing(error.to_string()),
+            Ok(true) => Progress::Done(()),
+            Ok(false) => Progress::Missing(host.log_tail()),
+            Err(error) => Progress::Missing(error.to_string()),
         })
     })
     .unwrap();

@@ -2,7 +2,7 @@
 
 use meshwork_api::model::Status;
 use meshwork_api::policy::PolicyList;
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 
 use super::manifests::{DB_FROM_WEB, Manifests};
 use super::{DEADLINE, connect, enforces, listen, reaches};
@@ -18,8 +18,8 @@ spec:
 fn reports(host: &Host, cause: &str) {
     eventually(DEADLINE, cause, || {
         Ok(match host.get::<PolicyList>("/v1/policy") {
-            Ok(list) if list.enforced && list.faults.iter().any(|fault| fault.contains(cause)) => Look::Done(()),
-            other => Look::Missing(format!("{other:?}")),
+            Ok(list) if list.enforced && list.faults.iter().any(|fault| fault.contains(cause)) => Progress::Done(()),
+            other => Progress::Missing(format!("{other:?}")),
         })
     })
     .unwrap();
@@ -30,7 +30,7 @@ fn wait_for_status(host: &Host, cause: Option<&str>) {
     eventually(DEADLINE * 2, cause.unwrap_or("a healthy node"), || {
         let Status { ready, healthy, reasons, .. } = host.get("/v1/status")?;
         let matches = cause.map_or(healthy, |cause| !healthy && reasons.iter().any(|reason| reason.contains(cause)));
-        Ok(if ready && matches { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+        Ok(if ready && matches { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
     })
     .unwrap();
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::policy::PolicyList;
 use meshwork_lab::faults::seed;
 use meshwork_lab::random::Random;
-use meshwork_lab::{Host, Lab, Look, eventually, figure, took, took_within};
+use meshwork_lab::{Host, Lab, Progress, eventually, figure, took, took_within};
 
 use super::manifests::{DB_FROM_WEB, DENY_ALL, Manifests};
 use super::{CONNECT_TIMEOUT, DEADLINE, PORT, connect, enforces, listen, reaches, wait_for_connections};
@@ -67,9 +67,9 @@ fn policies_are_enforced_explained_and_staged_on_plain_hosts() {
     eventually(DEADLINE, "the policy to be staged", || {
         let list = list(here);
         Ok(if list.enforced && list.policies.iter().any(|policy| policy.staged) {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing("staged".to_owned())
+            Progress::Missing("staged".to_owned())
         })
     })
     .unwrap();
@@ -193,7 +193,7 @@ fn assert_reset(ends: &mut [TcpStream; 2]) {
     let [_, server] = ends;
     let reset = eventually(DEADLINE, "a reset at the server", || {
         let sent = server.write_all(b"pong").err().or_else(|| server.take_error().unwrap());
-        Ok(sent.map_or_else(|| Look::Missing("an error".to_owned()), |error| Look::Done(error.kind())))
+        Ok(sent.map_or_else(|| Progress::Missing("an error".to_owned()), |error| Progress::Done(error.kind())))
     });
     assert!(matches!(reset.unwrap(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe));
 }

@@ -1,7 +1,7 @@
 //! Policies select pods of another cluster by label. Labels are published only while a policy needs them.
 
 use meshwork_api::policy::{NodeLabels, SharedLabels};
-use meshwork_lab::{Host, Lab, Look, Namespace, eventually};
+use meshwork_lab::{Host, Lab, Namespace, Progress, eventually};
 
 use super::manifests::Manifests;
 use super::{DEADLINE, connect, enforces, listen};
@@ -74,7 +74,7 @@ fn policies_select_pods_of_another_cluster_by_labels_published_on_demand() {
     until_reached(&reaching, [2; 4]);
     eventually(DEADLINE, "the withdrawal of requests and labels", || {
         let left = [here, there, plain].map(self::shared);
-        Ok(if left.iter().all(Vec::is_empty) { Look::Done(()) } else { Look::Missing(format!("{left:?}")) })
+        Ok(if left.iter().all(Vec::is_empty) { Progress::Done(()) } else { Progress::Missing(format!("{left:?}")) })
     })
     .unwrap();
 }
@@ -88,7 +88,7 @@ fn shared(host: &Host) -> Vec<NodeLabels> {
 fn until_reached(reaching: &impl Fn() -> [usize; 4], wanted: [usize; 4]) {
     eventually(DEADLINE, "the labels of another cluster to count", || {
         let reached = reaching();
-        Ok(if reached == wanted { Look::Done(()) } else { Look::Missing(format!("{reached:?}")) })
+        Ok(if reached == wanted { Progress::Done(()) } else { Progress::Missing(format!("{reached:?}")) })
     })
     .unwrap();
 }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::policy::PolicyList;
-use meshwork_lab::{Host, Lab, Look, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, eventually, figure};
 use meshwork_sys::netns;
 
 use super::manifests::{DENY_ALL, Manifests};
@@ -88,7 +88,7 @@ fn two_hundred_pods_that_start_under_a_deny_all_get_no_packet_out() {
             passed.append(&mut sources(&receiver));
         }
         let missing = all.difference(&passed).count();
-        Ok(if missing == 0 { Look::Done(()) } else { Look::Missing(format!("{missing} addresses")) })
+        Ok(if missing == 0 { Progress::Done(()) } else { Progress::Missing(format!("{missing} addresses")) })
     })
     .unwrap();
 }

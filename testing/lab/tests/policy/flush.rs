@@ -6,7 +6,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 
 use super::manifests::{DB_FROM_WEB, Manifests};
 use super::{DEADLINE, PORT, connect, enforces, listen, reaches, wait_for_connections};
@@ -16,9 +16,9 @@ pub(super) fn wait_for_rules(host: &Host, names: &[&str]) {
         let ruleset = host.exec(["nft", "list", "ruleset"]).unwrap_or_default();
         let attested = host.exec(["nft", "list chain inet meshwork attest"]).is_ok();
         Ok(if attested && names.iter().all(|name| ruleset.contains(name)) {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(ruleset)
+            Progress::Missing(ruleset)
         })
     })
     .unwrap();

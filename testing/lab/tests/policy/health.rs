@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use meshwork_api::health::{PROBE_COUNTER, ProbeReport};
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, eventually, figure};
 
 use super::manifests::{DENY_ALL, Manifests};
 use super::{DEADLINE, enforces};
@@ -60,7 +60,8 @@ fn reports(host: &Host, fault: &str) {
 }
 
 fn wait_for(host: &Host, what: &str, condition: impl Fn(&Status) -> bool) {
-    let look =
-        |status: Status| if condition(&status) { Look::Done(()) } else { Look::Missing(status.reasons.join("; ")) };
+    let look = |status: Status| {
+        if condition(&status) { Progress::Done(()) } else { Progress::Missing(status.reasons.join("; ")) }
+    };
     eventually(DEADLINE, what, || host.get("/v1/status").map(look)).unwrap();
 }

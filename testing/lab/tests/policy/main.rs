@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use meshwork_api::policy::PolicyList;
-use meshwork_lab::{Host, Look, Namespace, Pod, eventually};
+use meshwork_lab::{Host, Namespace, Pod, Progress, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -60,7 +60,7 @@ fn enforces(host: &Host, names: &[&str]) {
         let found =
             list.map(|list| (list.enforced, list.policies.into_iter().map(|policy| policy.name).collect::<Vec<_>>()));
         let reached = matches!(&found, Ok((true, found)) if found == names);
-        Ok(if reached { Look::Done(()) } else { Look::Missing(format!("{found:?}")) })
+        Ok(if reached { Progress::Done(()) } else { Progress::Missing(format!("{found:?}")) })
     })
     .unwrap();
 }

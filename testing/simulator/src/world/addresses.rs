@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use ipnet::{Ipv4Net, Ipv6Net};
 use meshwork_gossip::{Event, Gossip};
 use meshwork_ipam::{Config, Decision, Effect, Init, Input, Ipam, LeaseRequest, MAX_MESSAGE, Member, Message};
-use meshwork_wire::record::{Deeds, FreeSpace, Peers, PodKey, Pods, Ranges, Removals, Ring, Store};
+use meshwork_wire::record::{FreeSpace, Peers, PodKey, Pods, Ranges, Removals, Ring, Store, WitnessSets};
 use meshwork_wire::{Incarnation, PeerId, frame};
 
 use super::World;
@@ -62,7 +62,7 @@ impl Allocator {
             Some(Input::Former {
                 parts: gossip.former::<Ring>().collect(),
                 pods: gossip.former::<Pods>().collect(),
-                deed: gossip.former::<Deeds>().next().map(|((), deed)| deed).unwrap_or_default(),
+                deed: gossip.former::<WitnessSets>().next().map(|((), deed)| deed).unwrap_or_default(),
             })
         } else {
             let (from, message) = self.messages.pop()?;
@@ -78,7 +78,7 @@ fn members(gossip: &Gossip) -> Input {
         free: gossip.get::<FreeSpace>(member.id, &()),
         ranges: gossip.get::<Peers>(member.id, &()).map(|record| record.ranges),
         own6: None,
-        deed: gossip.get::<Deeds>(member.id, &()).unwrap_or_default(),
+        deed: gossip.get::<WitnessSets>(member.id, &()).unwrap_or_default(),
         removals: gossip.entries_of::<Removals>(member.id).collect(),
     };
     Input::Members(gossip.members().map(|member| (member.id, about(member))).collect())
@@ -169,7 +169,9 @@ impl World {
         let Some(allocator) = self.nodes[node].allocator.as_mut() else { return };
         match event {
             Event::Member { .. } => allocator.members = true,
-            Event::Changed { store, .. } if [Peers::ID, FreeSpace::ID, Deeds::ID, Removals::ID].contains(store) => {
+            Event::Changed { store, .. }
+                if [Peers::ID, FreeSpace::ID, WitnessSets::ID, Removals::ID].contains(store) =>
+            {
                 allocator.members = true;
             }
             Event::Changed { store, origin } if *store == Ring::ID && *origin != own => {
@@ -230,7 +232,7 @@ impl World {
                 }
             }
             Effect::PublishFreeSpace(record) => gossip.put::<FreeSpace>(now, &(), &record).expect("it fits"),
-            Effect::PublishDeed(record) => gossip.put::<Deeds>(now, &(), &record).expect("it fits"),
+            Effect::PublishDeed(record) => gossip.put::<WitnessSets>(now, &(), &record).expect("it fits"),
             Effect::PublishRemoval(peer, record) => gossip.put::<Removals>(now, &peer, &record).expect("it fits"),
             Effect::WithdrawRemoval(peer) => drop(gossip.remove::<Removals>(now, &peer)),
             Effect::PublishPod(key, record) => gossip.put::<Pods>(now, &key, &record).expect("it fits"),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use meshwork_api::health::PROBE_LINK;
 use meshwork_api::model::Leases;
-use meshwork_lab::{Host, Lab, Look, Namespace, Ping, churn, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Ping, Progress, bench::churn, eventually, figure};
 use serde_json::json;
 
 use runtime::Runtime;
@@ -72,8 +72,8 @@ fn chained_with_portmap_and_bandwidth_a_pods_port_is_reached_through_its_host() 
     eventually(TIMEOUT, "the pod's port through the host's", || {
         let message = lab.host(2).exec(["socat", "-u", &address, "-"]);
         Ok(match message {
-            Ok(message) if message.trim() == caller => Look::Done(()),
-            other => Look::Missing(format!("{other:?}")),
+            Ok(message) if message.trim() == caller => Progress::Done(()),
+            other => Progress::Missing(format!("{other:?}")),
         })
     })
     .unwrap();
@@ -110,7 +110,7 @@ fn ptp_uses_the_plugin_for_ipam() {
     for there in other.addresses() {
         eventually(TIMEOUT, "the pod of ptp reaches a pod of another host", || {
             let message = in_pod(&netns, &["ping", "-c1", "-W1", &there.to_string()]);
-            Ok(if message.contains(" 1 received") { Look::Done(()) } else { Look::Missing(message) })
+            Ok(if message.contains(" 1 received") { Progress::Done(()) } else { Progress::Missing(message) })
         })
         .unwrap();
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use meshwork_lab::cni::Sandbox;
-use meshwork_lab::{Host, Programs, churn};
+use meshwork_lab::{Binaries, Host, bench::churn};
 use serde_json::{Value, json};
 
 use super::programs;
@@ -108,6 +108,6 @@ impl Outcome {
 
 /// A `CNI_PATH` with the reference plugins and ours.
 fn plugins() -> std::ffi::OsString {
-    let ours = Programs::find().unwrap().mesh_cni;
+    let ours = Binaries::find().unwrap().mesh_cni;
     env::join_paths([programs::folder(), ours.parent().unwrap()]).unwrap()
 }

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_api::model::{Lease, Leases};
-use meshwork_lab::{Host, Lab, Look, Pod, eventually};
+use meshwork_lab::{Host, Lab, Pod, Progress, eventually};
 
 use crate::support::wait_for_kernel_objects;
 use kubelet::Kubelet;
@@ -95,7 +95,7 @@ fn networked<'a>(containerd: &'a Containerd<'a>) -> Kubelet<'a> {
 fn wait_for_network(kubelet: &Kubelet<'_>) {
     eventually(TIMEOUT, "the condition NetworkReady", || {
         let (ready, reason) = kubelet.network();
-        Ok(if ready { Look::Done(()) } else { Look::Missing(reason) })
+        Ok(if ready { Progress::Done(()) } else { Progress::Missing(reason) })
     })
     .unwrap();
 }
@@ -112,8 +112,8 @@ fn reach_each_other(kubelet: &Kubelet<'_>, sandbox: &str, addresses: &[IpAddr], 
     }
 }
 
-fn look<T>(tried: Result<T, String>) -> Look<T> {
-    tried.map_or_else(Look::Missing, Look::Done)
+fn look<T>(tried: Result<T, String>) -> Progress<T> {
+    tried.map_or_else(Progress::Missing, Progress::Done)
 }
 
 fn leases(host: &Host) -> Vec<Lease> {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Output;
 use std::time::Duration;
 
-use meshwork_lab::{Host, Look, Programs, Running, eventually};
+use meshwork_lab::{Binaries, Host, Progress, Running, eventually};
 use serde_json::{Value, json};
 
 use super::programs;
@@ -46,7 +46,7 @@ impl<'a> Containerd<'a> {
             fs::create_dir_all(folder.join(part)).unwrap();
         }
         symlink(programs::folder().join("loopback"), folder.join("plugins/loopback")).unwrap();
-        symlink(Programs::find().unwrap().mesh_cni, folder.join("plugins/mesh-cni")).unwrap();
+        symlink(Binaries::find().unwrap().mesh_cni, folder.join("plugins/mesh-cni")).unwrap();
         fs::write(folder.join("containerd.toml"), configuration(&folder.display().to_string())).unwrap();
         let groups = Groups::new(host.namespace().name());
         let lab = format!("LAB={}", folder.display());
@@ -105,7 +105,10 @@ impl<'a> Containerd<'a> {
     fn wait_until_served(&self) {
         eventually(START_TIMEOUT, "containerd's CRI", || {
             let answer = self.try_call("Status", &json!({}));
-            Ok(answer.map_or_else(|error| Look::Missing(format!("{error}\n{}", self.log_tail())), |_| Look::Done(())))
+            Ok(answer.map_or_else(
+                |error| Progress::Missing(format!("{error}\n{}", self.log_tail())),
+                |_| Progress::Done(()),
+            ))
         })
         .unwrap();
     }

@@ -6,7 +6,7 @@ mod perimeter;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use meshwork_lab::{Host, Lab, Look, Namespace, eventually};
+use meshwork_lab::{Host, Lab, Namespace, Progress, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -19,7 +19,7 @@ fn sh(namespace: &Namespace, script: &str) -> String {
 
 #[track_caller]
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(TIMEOUT, what, || Ok(if condition() { Look::Done(()) } else { Look::Missing(what.to_owned()) }))
+    eventually(TIMEOUT, what, || Ok(if condition() { Progress::Done(()) } else { Progress::Missing(what.to_owned()) }))
         .unwrap();
 }
 

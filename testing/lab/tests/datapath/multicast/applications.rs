@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meshwork_lab::{Lab, Look, Pod, eventually, took};
+use meshwork_lab::{Lab, Pod, Progress, eventually, took};
 
 use super::DEADLINE;
 
@@ -94,7 +94,7 @@ fn corosync_forms_a_cluster_and_survives_the_loss_of_a_member() {
         eventually(Duration::from_secs(60), &format!("a cluster of {count}"), || {
             let seen: Vec<String> = members_of.iter().map(|place| members(&logs[*place])).collect();
             let is_whole = seen.iter().all(|seen| seen.contains(&format!("Members[{count}]")));
-            Ok(if is_whole { Look::Done(()) } else { Look::Missing(format!("{seen:?}")) })
+            Ok(if is_whole { Progress::Done(()) } else { Progress::Missing(format!("{seen:?}")) })
         })
         .unwrap();
     };

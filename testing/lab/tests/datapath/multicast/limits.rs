@@ -1,7 +1,7 @@
 //! Pods that exceed the multicast limits or spoof their source do not affect other pods.
 
 use meshwork_api::model::Multicast;
-use meshwork_lab::{Host, Lab, Look, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, eventually, figure};
 
 use super::{DEADLINE, GROUPS, Listener, Sender};
 use crate::support::wait_until;
@@ -68,7 +68,7 @@ fn multicast_with_a_spoofed_source_is_dropped() {
     let heard = Listener::join(listener.namespace(), GROUPS[0]);
     eventually(DEADLINE, "the sender's host to know of the listener", || {
         let reported: Multicast = lab.host(1).get("/v1/multicast")?;
-        Ok(if reported.groups.is_empty() { Look::Missing("no group".to_owned()) } else { Look::Done(()) })
+        Ok(if reported.groups.is_empty() { Progress::Missing("no group".to_owned()) } else { Progress::Done(()) })
     })
     .unwrap();
     let send_as = |address: &str| {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Multicast;
-use meshwork_lab::{Lab, Look, Pod, eventually, figure, took_within};
+use meshwork_lab::{Lab, Pod, Progress, eventually, figure, took_within};
 
 use super::{DEADLINE, GROUPS, Listener, MARKER, PAYLOAD, Sender};
 use crate::support::{finish_capture, wait_for_direct_paths, wait_until};
@@ -72,7 +72,7 @@ fn packets_are_encrypted_and_reach_only_members() {
             let goal = counted(&lab, 1, 2) + 20;
             wait_until("more packets to the remaining member", || counted(&lab, 1, 2) >= goal);
             let more = counted(&lab, 1, 3) - before;
-            Ok(if more == 0 { Look::Done(()) } else { Look::Missing(format!("{more} more packets")) })
+            Ok(if more == 0 { Progress::Done(()) } else { Progress::Missing(format!("{more} more packets")) })
         })
         .unwrap();
         took_within(&format!("from leaving {group} to the end of the stream"), left.elapsed(), LEAVE_TARGET);
@@ -122,7 +122,7 @@ fn an_exposed_host_listens_and_sends_too() {
     host.meshctl(&["hide"]).unwrap();
     eventually(DEADLINE, "a hidden host to hear nothing", || {
         let heard = listener.receive_for(Duration::from_millis(200)).len();
-        Ok(if heard == 0 { Look::Done(()) } else { Look::Missing(format!("{heard} packets")) })
+        Ok(if heard == 0 { Progress::Done(()) } else { Progress::Missing(format!("{heard} packets")) })
     })
     .unwrap();
     drop(stream);

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use meshwork_api::model::Status;
-use meshwork_lab::{Lab, Link, Look, Pod, eventually};
+use meshwork_lab::{Lab, Link, Pod, Progress, eventually};
 
 use super::{DEADLINE, GROUPS, Listener, PORT, unspecified};
 
@@ -23,7 +23,7 @@ fn large_datagrams_arrive_after_the_senders_mtu_was_raised() {
     lab.link(1, &Link::default().mtu(9000)).unwrap();
     eventually(DEADLINE, "the new MTU", || {
         let mtu = lab.host(1).get::<Status>("/v1/status")?.mtu;
-        Ok(if mtu == 8900 { Look::Done(()) } else { Look::Missing(mtu.to_string()) })
+        Ok(if mtu == 8900 { Progress::Done(()) } else { Progress::Missing(mtu.to_string()) })
     })
     .unwrap();
     assert_delivered(&lab.host(1).pod("sender").unwrap(), &lab.host(2).pod("remote").unwrap());
@@ -37,7 +37,7 @@ fn assert_delivered(sender: &Pod, receiver: &Pod) {
         eventually(DEADLINE, "the subscription", || {
             socket.send_to(b"?", (group, PORT)).unwrap();
             let received = listener.drain(Duration::from_millis(50));
-            Ok(if received > 0 { Look::Done(()) } else { Look::Missing(group.to_string()) })
+            Ok(if received > 0 { Progress::Done(()) } else { Progress::Missing(group.to_string()) })
         })
         .unwrap();
         listener.0.set_read_timeout(Some(DEADLINE)).unwrap();

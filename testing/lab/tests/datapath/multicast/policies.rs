@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use meshwork_api::policy::PolicyList;
-use meshwork_lab::{Host, Lab, Look, eventually, took};
+use meshwork_lab::{Host, Lab, Progress, eventually, took};
 
 use super::{DEADLINE, GROUPS, Listener, Sender};
 use crate::support::wait_until;
@@ -48,7 +48,7 @@ fn wait_for(hosts: &[Host], policies: usize) {
         eventually(DEADLINE, "the policies to be in force", || {
             let list = host.get::<PolicyList>("/v1/policy");
             let enforced = list.as_ref().is_ok_and(|list| list.enforced && list.policies.len() == policies);
-            Ok(if enforced { Look::Done(()) } else { Look::Missing(format!("{list:?}")) })
+            Ok(if enforced { Progress::Done(()) } else { Progress::Missing(format!("{list:?}")) })
         })
         .unwrap();
     }
@@ -58,7 +58,7 @@ fn wait_for(hosts: &[Host], policies: usize) {
 fn wait_for_reception(heard: &Listener, hears: bool) {
     eventually(DEADLINE, &format!("a listener that hears: {hears}"), || {
         let count = heard.receive_for(Duration::from_millis(200)).len();
-        Ok(if (count > 0) == hears { Look::Done(()) } else { Look::Missing(format!("{count} packets")) })
+        Ok(if (count > 0) == hears { Progress::Done(()) } else { Progress::Missing(format!("{count} packets")) })
     })
     .unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meshwork_lab::{Builder, Lab, Link, Look, eventually, figure};
+use meshwork_lab::{Builder, Lab, Link, Progress, eventually, figure};
 
 use super::members::{count, count_of};
 use super::{DEADLINE, GROUPS, Listener, Sender};
@@ -43,7 +43,7 @@ fn a_relay_fans_one_packet_out_to_the_hosts_behind_it() {
             // A fan-out packet for three hosts is a third larger.
             let is_one =
                 one > 20_000 && [relay, two, last].iter().all(|other| *other > one / 2 && *other < one * 5 / 3);
-            Ok(if is_one { Look::Done(counts) } else { Look::Missing(format!("{LINKS:?}: {counts:?}")) })
+            Ok(if is_one { Progress::Done(counts) } else { Progress::Missing(format!("{LINKS:?}: {counts:?}")) })
         })
         .unwrap();
         figure(format_args!("{group}: bytes in a quarter of a second over {LINKS:?}: {counts:?}"));

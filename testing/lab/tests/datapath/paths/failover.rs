@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meshwork_api::model::{Path, PathKind};
-use meshwork_lab::{Lab, Link, Look, Stream, eventually, took_within};
+use meshwork_lab::{Lab, Link, Progress, Stream, eventually, took_within};
 
 use super::{DEADLINE, add_fabric_rules, path, remove_fabric_rules, wait_for};
 use crate::support::wait_until;
@@ -30,7 +30,7 @@ fn wait_for_mtu_below(lab: &Lab, kind: PathKind, bytes: u32) -> Path {
     eventually(DEADLINE, &format!("path for less than {bytes} bytes"), || {
         let path = path(lab.host(1), "h2");
         let is_narrow = path.up && path.kind == kind && path.mtu < bytes;
-        Ok(if is_narrow { Look::Done(path) } else { Look::Missing(format!("{path:?}")) })
+        Ok(if is_narrow { Progress::Done(path) } else { Progress::Missing(format!("{path:?}")) })
     })
     .unwrap()
 }
@@ -93,7 +93,7 @@ fn loss_that_spares_probes_is_measured_and_reported_as_the_reason() {
     eventually(MEASUREMENT_TIMEOUT, "a relay chosen because of loss", || {
         let path = path(lab.host(1), "h2");
         let reports_loss = path.up && path.kind == PathKind::Relay && path.reason.contains('%');
-        Ok(if reports_loss { Look::Done(()) } else { Look::Missing(format!("{path:?}")) })
+        Ok(if reports_loss { Progress::Done(()) } else { Progress::Missing(format!("{path:?}")) })
     })
     .unwrap();
     stream.end().unwrap();

@@ -9,7 +9,7 @@ mod sites;
 use std::time::Duration;
 
 use meshwork_api::model::{Path, PathKind, Paths};
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -27,8 +27,8 @@ fn known_path(host: &Host, to: &str) -> Option<Path> {
 fn wait_for(host: &Host, to: &str, kind: PathKind, deadline: Duration) -> Path {
     eventually(deadline, &format!("path of {} to {to} by {kind:?}", host.number()), || {
         Ok(match known_path(host, to) {
-            Some(path) if path.up && path.kind == kind => Look::Done(path),
-            other => Look::Missing(format!("{other:#?}")),
+            Some(path) if path.up && path.kind == kind => Progress::Done(path),
+            other => Progress::Missing(format!("{other:#?}")),
         })
     })
     .unwrap()

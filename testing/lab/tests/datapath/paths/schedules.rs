@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use meshwork_api::model::{PathKind, Paths};
 use meshwork_lab::random::Random;
-use meshwork_lab::{Lab, Link, Look, Nat, Ping, Pod, Stream, eventually, figure};
+use meshwork_lab::{Lab, Link, Nat, Ping, Pod, Progress, Stream, eventually, figure};
 
 use super::{DEADLINE, add_fabric_rules, known_path, remove_fabric_rules};
 
@@ -149,10 +149,13 @@ fn streams_survive_random_faults_and_stay_encrypted() {
             || {
                 let mut all = (0..STREAMS.len()).zip(STREAMS);
                 let still = all.find(|(place, _)| streams[*place].blocks() <= blocks[*place]);
-                Ok(still.map_or(Look::Done(()), |(_, (from, to))| {
+                Ok(still.map_or(Progress::Done(()), |(_, (from, to))| {
                     let paths =
                         [(from, to), (to, from)].map(|(host, to)| known_path(lab.host(host), &format!("h{to}")));
-                    Look::Missing(format!("a block from h{from} to h{to} after {:?}: {paths:#?}", started_at.elapsed()))
+                    Progress::Missing(format!(
+                        "a block from h{from} to h{to} after {:?}: {paths:#?}",
+                        started_at.elapsed()
+                    ))
                 }))
             },
         )
@@ -219,7 +222,7 @@ fn assert_paths_are_logged(lab: &Lab) {
                 let reported = events.lines().rfind(is_about_it);
                 !reported.is_some_and(|line| line.contains(&description))
             });
-            Ok(unlogged.map_or(Look::Done(()), |path| Look::Missing(format!("{path:?} in\n{events}"))))
+            Ok(unlogged.map_or(Progress::Done(()), |path| Progress::Missing(format!("{path:?} in\n{events}"))))
         })
         .unwrap();
     }

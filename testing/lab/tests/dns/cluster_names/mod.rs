@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, Namespace, Running, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Progress, Running, eventually, figure};
 use serde_json::json;
 
 use crate::server::ApiServer;
@@ -39,9 +39,9 @@ fn the_cluster_zone_follows_the_kubernetes_dns_specification() {
         eventually(DEADLINE, "the cluster's names", || {
             let response = query(host.namespace(), server, "web.shop.svc.cluster.local", "A");
             Ok(if response.code == "NOERROR" {
-                Look::Done(())
+                Progress::Done(())
             } else {
-                Look::Missing(format!("{response:?}, {}", coredns.printed()))
+                Progress::Missing(format!("{response:?}, {}", coredns.printed()))
             })
         })
         .unwrap();
@@ -119,7 +119,7 @@ fn endpoint_changes_are_served(host: &Host, api: &ApiServer) {
             let response = query(host.namespace(), SERVER, "late.shop.svc.cluster.local", "A");
             let is_so = response.answers.len() == wanted.len()
                 && wanted.iter().all(|word| response.answers.iter().any(|answer| answer.contains(word)));
-            Ok(if is_so { Look::Done(()) } else { Look::Missing(format!("{response:?}")) })
+            Ok(if is_so { Progress::Done(()) } else { Progress::Missing(format!("{response:?}")) })
         })
         .unwrap();
         started_at.elapsed()
@@ -150,10 +150,10 @@ fn the_cluster_dns_address_is_served_while_it_has_no_endpoints(host: &Host, api:
             let response = host.get::<Status>("/v1/status")?.dns.cluster_taken;
             let has_address = host.exec(["ip", "address", "show", "lo"])?.contains(NAME_SERVER);
             if [response, has_address] != [taken; 2] {
-                return Ok(Look::Missing(format!("in status: {response}, on lo: {has_address}")));
+                return Ok(Progress::Missing(format!("in status: {response}, on lo: {has_address}")));
             }
             let seen = [asked(&["+time=1"]), asked(&["+time=1", "+tcp"])];
-            Ok(if seen == [taken; 2] { Look::Done(()) } else { Look::Missing(format!("{seen:?}")) })
+            Ok(if seen == [taken; 2] { Progress::Done(()) } else { Progress::Missing(format!("{seen:?}")) })
         })
         .unwrap();
     };

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, Running, eventually, figure};
+use meshwork_lab::{Host, Lab, Progress, Running, eventually, figure};
 
 use super::{DEADLINE, SERVER, dig, dig_full, set, wait_for_records};
 use crate::support::wait_until;
@@ -28,7 +28,7 @@ fn core_dns(host: &Host, port: u16) -> Running {
 fn wait_for_reason(host: &Host, words: &str) {
     eventually(DEADLINE * 2, words, || {
         let reasons = host.get::<Status>("/v1/status")?.reasons.join("; ");
-        Ok(if reasons.contains(words) { Look::Done(()) } else { Look::Missing(reasons) })
+        Ok(if reasons.contains(words) { Progress::Done(()) } else { Progress::Missing(reasons) })
     })
     .unwrap();
 }
@@ -123,9 +123,9 @@ fn unlisted_clients_are_refused_and_a_forwarding_loop_is_detected() {
         let status = |number: u16| lab.host(number).get::<Status>("/v1/status").map(|status| status.reasons);
         let response = [status(1)?, status(2)?].concat().join("; ");
         Ok(if response.contains("forwards queries back to this node") {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(response)
+            Progress::Missing(response)
         })
     })
     .unwrap();

@@ -7,7 +7,7 @@ mod mesh_zone;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use meshwork_lab::{Look, Namespace, eventually};
+use meshwork_lab::{Namespace, Progress, eventually};
 
 /// The address that is the same on every node.
 const SERVER: &str = "169.254.67.53";
@@ -43,9 +43,9 @@ fn wait_for_records(places: &[&Namespace], name: &str, wanted: &BTreeSet<String>
         eventually(DEADLINE * 3, &format!("{name} to be {wanted:?}"), || {
             let response = dig(place, SERVER, &[name]);
             Ok(if response == *wanted {
-                Look::Done(())
+                Progress::Done(())
             } else {
-                Look::Missing(format!("{}: {response:?}", place.name()))
+                Progress::Missing(format!("{}: {response:?}", place.name()))
             })
         })
         .unwrap();

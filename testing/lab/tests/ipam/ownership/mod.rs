@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use meshwork_api::client::ClientError;
 use meshwork_api::model::{Ipam, Lease, LeaseRequest, PeerState, Peers, PodIdentity, Status};
-use meshwork_lab::{Builder, Host, Lab, Look, Pod, eventually, figure};
+use meshwork_lab::{Builder, Host, Lab, Pod, Progress, eventually, figure};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Longer than the daemon's own lease timeout.
@@ -93,7 +93,7 @@ fn wait_for_one_ring(lab: &Lab) {
             peers.iter().filter(|peer| peer.state == PeerState::Alive).count() == lab.hosts().len()
         });
         let same = seen.iter().all(|owners| Some(owners) == seen.first());
-        Ok(if same && whole && all_alive { Look::Done(()) } else { Look::Missing(format!("{seen:?}")) })
+        Ok(if same && whole && all_alive { Progress::Done(()) } else { Progress::Missing(format!("{seen:?}")) })
     })
     .unwrap();
 }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use meshwork_api::model::{Ipam, PeerState, Status};
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 
 use super::{ipv4_held, owners, state_of};
 use crate::support::wait_for_ping;
@@ -134,10 +134,10 @@ fn join(lab: &Lab, through: u16) -> &Host {
 fn wait(host: &Host, what: &str, condition: impl Fn() -> bool) {
     let outcome = eventually(DEADLINE, what, || {
         if condition() {
-            return Ok(Look::Done(()));
+            return Ok(Progress::Done(()));
         }
         thread::sleep(POLL_INTERVAL);
-        Ok(Look::Missing(host.number().to_string()))
+        Ok(Progress::Missing(host.number().to_string()))
     });
     outcome.unwrap_or_else(|error| panic!("{error}\n{:?}\n{}", host.get::<Ipam>("/v1/ipam"), host.log_tail()));
 }

@@ -5,7 +5,7 @@ use std::process::Output;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use meshwork_api::event::{Events, Happening};
+use meshwork_api::event::{EventKind, Events};
 use meshwork_api::model::{Connections, PeerState, Status};
 use meshwork_lab::{Host, Ping, figure, took_within};
 
@@ -107,13 +107,13 @@ fn a_removed_host_that_returns_gives_up_its_addresses_and_rejoins() {
     wait_until("IPv6 to keep working", || {
         answers(&old, witness.ipv6().unwrap()) && answers(&witness, old.ipv6().unwrap())
     });
-    let reported = |host: &Host, is: fn(&Happening) -> bool| {
+    let reported = |host: &Host, is: fn(&EventKind) -> bool| {
         let events: Events = host.get("/v1/events").unwrap();
         events.events.into_iter().any(|event| is(&event.happening))
     };
-    wait_until("the node's event", || reported(node, |happening| matches!(happening, Happening::LeaseLost { .. })));
+    wait_until("the node's event", || reported(node, |happening| matches!(happening, EventKind::LeaseLost { .. })));
     wait_until("the new owner's event", || {
-        reported(new_owner, |happening| matches!(happening, Happening::AddressesClaimed { .. }))
+        reported(new_owner, |happening| matches!(happening, EventKind::AddressesClaimed { .. }))
     });
 
     old.detach().unwrap();

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use meshwork_lab::{Host, Lab, Look, Programs, Running, eventually};
+use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually};
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
@@ -102,7 +102,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn try_shell(&self, text: &str) -> Result<String, String> {
         let folder = self.host.directory();
         let path = format!("PATH={}:{}:/usr/bin:/bin", folder.display(), self.programs.display());
-        let _ = symlink(Programs::find().unwrap().meshctl, folder.join("kubectl-meshwork"));
+        let _ = symlink(Binaries::find().unwrap().meshctl, folder.join("kubectl-meshwork"));
         let config = format!("KUBECONFIG={}", self.config.display());
         let shell =
             ["env", "-C", concat!(env!("CARGO_MANIFEST_DIR"), "/../.."), &path, &config, "sh", "-e", "-c", text];
@@ -160,7 +160,11 @@ impl<'a> Cluster<'a> {
         eventually(TIMEOUT, "pods that answer", || {
             let pods = self.kubectl(&["get", "pods", "-l", label, "-o", "name"]);
             let answering = pods.lines().filter(|pod| self.try_exec(pod, &["hostname"]).is_ok()).count();
-            Ok(if answering == count { Look::Done(()) } else { Look::Missing(format!("{pods}{}", self.state())) })
+            Ok(if answering == count {
+                Progress::Done(())
+            } else {
+                Progress::Missing(format!("{pods}{}", self.state()))
+            })
         })
         .unwrap();
     }
@@ -171,9 +175,9 @@ impl<'a> Cluster<'a> {
             let wide = self.kubectl(&["get", "nodes", "--no-headers"]);
             let ready = wide.lines().filter(|line| line.split_whitespace().nth(1) == Some("Ready")).count();
             Ok(if ready == self.nodes.len() {
-                Look::Done(())
+                Progress::Done(())
             } else {
-                Look::Missing(format!("{wide}{}", self.state()))
+                Progress::Missing(format!("{wide}{}", self.state()))
             })
         })
         .unwrap();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use meshwork_lab::{Host, Look, eventually, figure};
+use meshwork_lab::{Host, Progress, eventually, figure};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -59,7 +59,7 @@ pub(crate) fn the_image_is_pushed(host: &Host) {
     let (archive, name) = (format!("oci-archive:{}", meshwork.display()), "docker://127.0.0.1:5000/meshwork:0.1.0");
     let push = ["skopeo", "--insecure-policy", "copy", "--dest-tls-verify=false", &archive, name];
     eventually(TIMEOUT, "a registry that takes the image", || {
-        Ok(host.exec(push).map_or_else(|error| Look::Missing(error.to_string()), Look::Done))
+        Ok(host.exec(push).map_or_else(|error| Progress::Missing(error.to_string()), Progress::Done))
     })
     .unwrap();
     let reported = host.exec(["skopeo", "inspect", "--tls-verify=false", name]).unwrap();

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::{env, fs};
 
 use meshwork_image::{Architecture, Image, Layer};
-use meshwork_lab::Programs;
+use meshwork_lab::Binaries;
 
 use crate::tools;
 
@@ -47,7 +47,7 @@ pub(crate) fn all() -> &'static [PathBuf; 4] {
             layer.program(Path::new("/"), program, Path::new("/bin").join(program.file_name().unwrap())).unwrap()
         });
         write(TOOLS, layer.with_folder("/tmp"), &["/bin/sleep", "infinity"], &tools);
-        let now = Programs::find().unwrap().meshd.parent().unwrap().to_owned();
+        let now = Binaries::find().unwrap().meshd.parent().unwrap().to_owned();
         let earlier = env::var_os(EARLIER).map(PathBuf::from);
         if let Some(earlier) = &earlier {
             let [one, other] = [earlier, &now].map(|folder| fs::read(folder.join("meshd")).unwrap());
@@ -67,7 +67,7 @@ fn write(name: &str, layer: Layer, entrypoint: &[&str], archive: &Path) {
 /// Builds the image with the release script.
 fn pack_meshwork(programs: &Path, archive: &Path, name: Option<&str>) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/image");
-    let packer = Programs::find().unwrap().meshd.with_file_name("mesh-image");
+    let packer = Binaries::find().unwrap().meshd.with_file_name("mesh-image");
     let output = Command::new(script).arg(programs).arg(archive).args(name).env("PACKER", packer).output();
     let output = output.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

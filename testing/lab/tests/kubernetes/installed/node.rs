@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use meshwork_lab::topology::HostNumber;
-use meshwork_lab::{Host, Look, Running, eventually};
+use meshwork_lab::{Host, Progress, Running, eventually};
 use serde_json::{Value, json};
 
 use super::cluster::Services;
@@ -95,7 +95,11 @@ impl<'a> Node<'a> {
         let node = Self { host, running, _containers: Containers { folder: tasks } };
         eventually(START_TIMEOUT, "a kubelet", || {
             let printed = node.running.printed();
-            Ok(if printed.contains("Started kubelet") { Look::Done(()) } else { Look::Missing(node.log_tail()) })
+            Ok(if printed.contains("Started kubelet") {
+                Progress::Done(())
+            } else {
+                Progress::Missing(node.log_tail())
+            })
         })
         .unwrap();
         node

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::thread;
 
-use meshwork_lab::{Look, eventually, figure};
+use meshwork_lab::{Progress, eventually, figure};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -54,9 +54,9 @@ fn wait_for(cluster: &Cluster<'_>, addresses: &[String; 3], case: &str, allows: 
     eventually(TIMEOUT, "what policies allow", || {
         let reached = reached(cluster, addresses);
         Ok(if reached == wanted {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(format!("{case}: {reached:?} instead of {wanted:?}"))
+            Progress::Missing(format!("{case}: {reached:?} instead of {wanted:?}"))
         })
     })
     .unwrap();

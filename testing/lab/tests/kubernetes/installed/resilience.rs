@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{Ipam, Leases, PathKind, Paths, PeerState, Peers};
-use meshwork_lab::{Host, Lab, Look, Pod, churn, eventually, figure, took, took_within};
+use meshwork_lab::{Host, Lab, Pod, Progress, bench::churn, eventually, figure, took, took_within};
 use serde_json::json;
 
 use super::cluster::Cluster;
@@ -89,7 +89,7 @@ fn many_pods_start_at_once(cluster: &Cluster<'_>, lab: &Lab) {
     cluster.kubectl(&["delete", "deployment/many"]);
     eventually(TIMEOUT, "the leases of ended pods", || {
         let now = held();
-        Ok(if now == before { Look::Done(()) } else { Look::Missing(format!("{now} instead of {before}")) })
+        Ok(if now == before { Progress::Done(()) } else { Progress::Missing(format!("{now} instead of {before}")) })
     })
     .unwrap();
 }
@@ -146,11 +146,11 @@ fn a_running_node_is_removed(cluster: &Cluster<'_>, lab: &Lab) {
         let events =
             cluster.kubectl(&["get", "events", "--field-selector", &about, "-o", "jsonpath={.items[*].message}"]);
         if events.contains("delete the pod") {
-            return Ok(Look::Done(()));
+            return Ok(Progress::Done(()));
         }
         let views = ["/v1/status", "/v1/pods", "/v1/ipam"]
             .map(|route| lab.host(3).get::<serde_json::Value>(route).map(|view| view.to_string()));
-        Ok(Look::Missing(format!("{pod}: {events}\n{views:?}\n{}", cluster.state())))
+        Ok(Progress::Missing(format!("{pod}: {events}\n{views:?}\n{}", cluster.state())))
     })
     .unwrap();
     cluster.kubectl(&["delete", "pod", pod]);
@@ -165,7 +165,7 @@ fn two_nodes_are_partitioned(cluster: &Cluster<'_>, lab: &Lab) {
         eventually(TIMEOUT, &format!("an answer by {kind:?}"), || {
             let paths = lab.host(2).get::<Paths>("/v1/paths").unwrap().paths;
             let is_it = paths.iter().any(|path| path.nickname == "h3" && path.up && path.kind == kind);
-            Ok(if is_it && reaches() { Look::Done(()) } else { Look::Missing(format!("{paths:?}")) })
+            Ok(if is_it && reaches() { Progress::Done(()) } else { Progress::Missing(format!("{paths:?}")) })
         })
         .unwrap();
     };
@@ -229,7 +229,11 @@ fn a_node_is_replaced(cluster: &mut Cluster<'_>, lab: &Lab, is_scaled_away: bool
     // As when a cloud provider detects a lost machine.
     let state = || peers(lab.host(1)).peers.iter().find(|peer| peer.id == before).map(|peer| peer.state);
     eventually(TIMEOUT, "a member that counts as dead", || {
-        Ok(if state() == Some(PeerState::Dead) { Look::Done(()) } else { Look::Missing(format!("{:?}", state())) })
+        Ok(if state() == Some(PeerState::Dead) {
+            Progress::Done(())
+        } else {
+            Progress::Missing(format!("{:?}", state()))
+        })
     })
     .unwrap();
     if is_scaled_away {
@@ -243,9 +247,9 @@ fn a_node_is_replaced(cluster: &mut Cluster<'_>, lab: &Lab, is_scaled_away: bool
         let owned: u64 = [1, 2].map(|number| owned(lab.host(number))).iter().sum();
         let is_gone = matches!(state(), None | Some(PeerState::Removed));
         Ok(if is_gone && owned == all {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(format!("{owned} of {all}, {:?}", state()))
+            Progress::Missing(format!("{owned} of {all}, {:?}", state()))
         })
     })
     .unwrap();

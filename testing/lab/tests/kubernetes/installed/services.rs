@@ -1,7 +1,7 @@
 //! External access through node ports and host ports, and source address preservation. kube-proxy uses iptables on one
 //! node and nftables on the others.
 
-use meshwork_lab::{Look, eventually};
+use meshwork_lab::{Progress, eventually};
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -29,13 +29,17 @@ pub(crate) fn are_reached_from_outside(cluster: &Cluster<'_>, lab: &Lab) {
     {
         eventually(TIMEOUT, "pods to see who calls", || {
             let seen = ask(node, port);
-            Ok(if seen == caller { Look::Done(()) } else { Look::Missing(format!("{what} port {port}: {seen:?}")) })
+            Ok(if seen == caller {
+                Progress::Done(())
+            } else {
+                Progress::Missing(format!("{what} port {port}: {seen:?}"))
+            })
         })
         .unwrap();
     }
     for node in 1..=3 {
         eventually(TIMEOUT, "a node that leads to pods of any", || {
-            Ok(ask(node, ANY_PORT).map_or_else(|| Look::Missing(format!("node {node}")), |_| Look::Done(())))
+            Ok(ask(node, ANY_PORT).map_or_else(|| Progress::Missing(format!("node {node}")), |_| Progress::Done(())))
         })
         .unwrap();
     }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use meshwork_api::model::{PeerState, Peers, Status};
-use meshwork_lab::{Host, Lab, Look, Nat, administer, eventually, took, took_within};
+use meshwork_lab::{Host, Lab, Nat, Progress, administer, eventually, took, took_within};
 
 use super::cluster::{Cluster, Services};
 use super::resilience::{REASSIGNMENT_TARGET, owned};
@@ -67,7 +67,7 @@ fn reach_each_other(east: &Cluster<'_>, west: &Cluster<'_>) {
             to.iter().try_for_each(|to| cluster.try_exec(from, &["ping", "-n", "-c1", "-w2", to]).map(drop))
         };
         let both = reaches(west, &theirs.0, &ours.1).and_then(|()| reaches(east, &ours.0, &theirs.1));
-        Ok(both.map_or_else(Look::Missing, Look::Done))
+        Ok(both.map_or_else(Progress::Missing, Progress::Done))
     })
     .unwrap();
 }
@@ -93,7 +93,11 @@ fn a_service_leads_to_the_other_cluster(east: &Cluster<'_>, west: &Cluster<'_>) 
         eventually(TIMEOUT, what, || {
             let reported = east.try_exec(&asker, &["socat", "-T5", "-", PLACE]);
             let is_there = reported.as_ref().is_ok_and(|name| name.trim() == wanted);
-            Ok(if is_there { Look::Done(()) } else { Look::Missing(format!("{reported:?} instead of {wanted}")) })
+            Ok(if is_there {
+                Progress::Done(())
+            } else {
+                Progress::Missing(format!("{reported:?} instead of {wanted}"))
+            })
         })
         .unwrap();
         took(what, started_at.elapsed());
@@ -184,7 +188,7 @@ fn the_clusters_are_partitioned(east: &mut Cluster<'_>, west: &Cluster<'_>, lab:
     [other, stays].iter().for_each(|host| wait_for(host, "h2", &[None, Some(PeerState::Removed)]));
     eventually(TIMEOUT, "a member of its own cluster to inherit", || {
         let owned = owned(stays);
-        Ok(if owned > before { Look::Done(()) } else { Look::Missing(format!("it owns {owned}, as before")) })
+        Ok(if owned > before { Progress::Done(()) } else { Progress::Missing(format!("it owns {owned}, as before")) })
     })
     .unwrap();
     took_within("a Node's addresses were owned again in its own cluster", deleted.elapsed(), REASSIGNMENT_TARGET);
@@ -195,9 +199,9 @@ fn wait_for(host: &Host, name: &str, wanted: &[Option<PeerState>]) {
         let peers = host.get::<Peers>("/v1/peers")?.peers;
         let state = peers.iter().find(|peer| peer.nickname == name).map(|peer| peer.state);
         Ok(if wanted.contains(&state) {
-            Look::Done(())
+            Progress::Done(())
         } else {
-            Look::Missing(format!("{}: {state:?}", host.number()))
+            Progress::Missing(format!("{}: {state:?}", host.number()))
         })
     })
     .unwrap();

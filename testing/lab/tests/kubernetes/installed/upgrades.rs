@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use meshwork_api::model::{Status, VersionInfo};
-use meshwork_lab::numbered::flow_while;
+use meshwork_lab::sequenced::flow_while;
 use meshwork_lab::{Error, Host, Lab, figure};
 
 use super::cluster::Cluster;

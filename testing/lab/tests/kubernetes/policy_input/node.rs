@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meshwork_api::model::Status;
 use meshwork_api::policy::PolicyList;
-use meshwork_lab::{Host, Lab, Look, Pod, Programs, Running, eventually};
+use meshwork_lab::{Binaries, Host, Lab, Pod, Progress, Running, eventually};
 use serde_json::{Value, json};
 
 use super::kubectl;
@@ -82,7 +82,7 @@ impl<'a> Node<'a> {
     }
 
     fn mesh_cluster(&self, subcommand: &str, paths: &[(&str, &str)]) -> Vec<String> {
-        let program = Programs::find().unwrap().mesh_cluster.display().to_string();
+        let program = Binaries::find().unwrap().mesh_cluster.display().to_string();
         let start = [program, self.path_flag("kubeconfig", "node.config"), subcommand.into(), "--node=h1".into()];
         let paths = paths.iter().chain(&[("plugins", "cni"), ("networks", "cni")]);
         start.into_iter().chain(paths.map(|(flag, file)| self.path_flag(flag, file))).collect()
@@ -132,8 +132,8 @@ impl<'a> Node<'a> {
         };
         eventually(TIMEOUT, &format!("{text:?} from {components:?}"), || {
             Ok(match self.host.get::<Status>("/v1/status") {
-                Ok(status) if matches(&status) => Look::Done(()),
-                other => Look::Missing(format!("{:?}", other.map(|status| status.reasons))),
+                Ok(status) if matches(&status) => Progress::Done(()),
+                other => Progress::Missing(format!("{:?}", other.map(|status| status.reasons))),
             })
         })
         .unwrap();
@@ -148,7 +148,11 @@ impl<'a> Node<'a> {
         };
         eventually(TIMEOUT, &format!("{policies} policies and {faults:?}"), || {
             let list = self.host.get::<PolicyList>("/v1/policy");
-            Ok(if list.as_ref().is_ok_and(matches) { Look::Done(()) } else { Look::Missing(format!("{list:?}")) })
+            Ok(if list.as_ref().is_ok_and(matches) {
+                Progress::Done(())
+            } else {
+                Progress::Missing(format!("{list:?}"))
+            })
         })
         .unwrap();
     }

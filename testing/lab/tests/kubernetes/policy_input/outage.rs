@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use meshwork_lab::{Lab, Look, Running, eventually, figure};
+use meshwork_lab::{Lab, Progress, Running, eventually, figure};
 use serde_json::{Value, json};
 
 use super::node::{Node, TIMEOUT, service};
@@ -17,7 +17,7 @@ const CACHES: [&str; 2] = ["dns-cache", "policy-cache"];
 
 #[track_caller]
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    eventually(TIMEOUT, what, || Ok(if condition() { Look::Done(()) } else { Look::Missing(what.to_owned()) }))
+    eventually(TIMEOUT, what, || Ok(if condition() { Progress::Done(()) } else { Progress::Missing(what.to_owned()) }))
         .unwrap();
 }
 

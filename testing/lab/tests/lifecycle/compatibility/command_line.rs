@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
 
-use meshwork_lab::Programs;
+use meshwork_lab::Binaries;
 
 use super::Snapshot;
 
 /// Runs a command such as `meshctl dns add` with `-h`, so that it only parses its arguments.
 fn help(command: &str) -> Output {
     let mut words = command.split(' ');
-    let binary = Programs::find().unwrap().meshd.with_file_name(words.next().unwrap());
+    let binary = Binaries::find().unwrap().meshd.with_file_name(words.next().unwrap());
     Command::new(binary).args(words).arg("-h").env_clear().output().unwrap()
 }
 

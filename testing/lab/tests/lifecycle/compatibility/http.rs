@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use meshwork_api::policy::controller_socket;
-use meshwork_lab::{Host, Lab, Look, eventually};
+use meshwork_lab::{Host, Lab, Progress, eventually};
 use serde_json::{Map, Value};
 
 use super::{DEADLINE, Snapshot};
@@ -62,8 +62,8 @@ fn released_routes_metrics_and_output_keys_exist() {
     let _controller = host.start_policy_controller(&["--policies", policies.path().to_str().unwrap()]).unwrap();
     eventually(DEADLINE, "the policy controller", || {
         Ok(match host.get::<Value>("/v1/policy") {
-            Ok(list) if list["enforced"] == true => Look::Done(()),
-            other => Look::Missing(format!("{other:?}")),
+            Ok(list) if list["enforced"] == true => Progress::Done(()),
+            other => Progress::Missing(format!("{other:?}")),
         })
     })
     .unwrap();

@@ -5,11 +5,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use meshwork_api::dns::Names;
+use meshwork_api::dns::DnsRecords;
 use meshwork_api::model::{ClusterState, Clusters, Ipam, PathKind, Status};
 use meshwork_api::service::Services;
-use meshwork_lab::numbered::flow_while;
-use meshwork_lab::{Builder, Host, Lab, Look, Pod, Programs, eventually, figure, switching};
+use meshwork_lab::sequenced::flow_while;
+use meshwork_lab::{Binaries, Builder, Host, Lab, Pod, Progress, eventually, figure, switching};
 use tempfile::TempDir;
 
 use super::DEADLINE;
@@ -27,7 +27,7 @@ struct Installations(TempDir);
 
 impl Installations {
     fn lab(name: &str, hosts: u16) -> (Self, Builder) {
-        let [old, new] = [released("meshd"), Programs::find().unwrap().meshd].map(|path| fs::read(path).unwrap());
+        let [old, new] = [released("meshd"), Binaries::find().unwrap().meshd].map(|path| fs::read(path).unwrap());
         assert!(old != new, "MESHWORK_EARLIER holds the current build");
         let installations = Self(TempDir::new().unwrap());
         let builder = (1..=hosts).fold(Lab::build(name).unwrap().hosts(hosts), |builder, host| {
@@ -46,14 +46,14 @@ impl Installations {
     /// Makes the host's next daemon the current build.
     fn upgrade(&self, host: u16) {
         fs::remove_file(self.link(host)).unwrap();
-        symlink(Programs::find().unwrap().meshd, self.link(host)).unwrap();
+        symlink(Binaries::find().unwrap().meshd, self.link(host)).unwrap();
     }
 }
 
 fn wait_until<T: Debug>(what: &str, observe: impl Fn() -> meshwork_lab::Result<T>, holds: impl Fn(&T) -> bool) {
     eventually(DEADLINE, what, || {
         let found = observe();
-        Ok(if found.as_ref().is_ok_and(&holds) { Look::Done(()) } else { Look::Missing(format!("{found:?}")) })
+        Ok(if found.as_ref().is_ok_and(&holds) { Progress::Done(()) } else { Progress::Missing(format!("{found:?}")) })
     })
     .unwrap();
 }
@@ -171,7 +171,7 @@ fn a_takeover_from_the_release_loses_no_vxlan_packet() {
 fn stored_state(host: &Host) -> meshwork_lab::Result<Vec<String>> {
     let Status { peer, overlay, exposed, .. } = host.get("/v1/status")?;
     let Ipam { peers, leases, .. } = host.get("/v1/ipam")?;
-    let Names { entries, .. } = host.get("/v1/dns")?;
+    let DnsRecords { entries, .. } = host.get("/v1/dns")?;
     let Services { services, .. } = host.get("/v1/services")?;
     let Clusters { clusters, .. } = host.get("/v1/clusters")?;
     let mut state = vec![format!("{peer:?} {overlay:?} exposed: {exposed}")];

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use meshwork_api::model::Status;
-use meshwork_lab::{Host, Lab, Look, Pod, eventually, took};
+use meshwork_lab::{Host, Lab, Pod, Progress, eventually, took};
 
 use super::{DEADLINE, RANGE_A, RANGE_B, healthy, reach, wait_for_reason};
 
@@ -44,7 +44,7 @@ fn clusters_with_ranges_of_their_own_reach_each_other() {
     lab.host(1).restart().unwrap();
     eventually(DEADLINE, "the other range closed again", || {
         let routes = lab.host(1).exec(["ip", "route", "show", "10.64.0.0/12"])?;
-        Ok(if routes.contains("unreachable") { Look::Done(()) } else { Look::Missing(routes) })
+        Ok(if routes.contains("unreachable") { Progress::Done(()) } else { Progress::Missing(routes) })
     })
     .unwrap();
     [3, 4].into_iter().for_each(|host| lab.host(host).start().unwrap());
@@ -111,8 +111,8 @@ fn a_conflicting_join_is_reported_on_both_sides_and_disturbs_no_traffic() {
     lab.partition(&[&[1, 2, 5], &[4]]).unwrap();
     wrong.start_with(apart).unwrap();
     eventually(DEADLINE, "a ring of its own", || {
-        let Ok(status) = wrong.get::<Status>("/v1/status") else { return Ok(Look::Missing(wrong.log_tail())) };
-        Ok(if status.ready { Look::Done(()) } else { Look::Missing(format!("{:?}", status.reasons)) })
+        let Ok(status) = wrong.get::<Status>("/v1/status") else { return Ok(Progress::Missing(wrong.log_tail())) };
+        Ok(if status.ready { Progress::Done(()) } else { Progress::Missing(format!("{:?}", status.reasons)) })
     })
     .unwrap();
     let stray = wrong.pod("pod").unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{ClusterSecret, ClusterState, Clusters, PeerState, Peers, Status};
-use meshwork_lab::{Answers, Builder, Host, Lab, Look, Ping, eventually, took, took_within};
+use meshwork_lab::{Builder, Host, Lab, Ping, PingStats, Progress, eventually, took, took_within};
 
 use super::{DEADLINE, RANGE_A, RANGE_B, healthy, reach, wait_for_reason};
 use crate::support::wait_until;
@@ -68,7 +68,7 @@ fn a_cluster_secret_admits_nodes_only_to_that_cluster() {
             let peers: Peers = host.get("/v1/peers")?;
             let refused = peers.peers.iter().find(|peer| peer.nickname == "h4").map(|peer| peer.refused.clone());
             let reported = refused.as_ref().is_some_and(|reason| reason.contains("secret of cluster b"));
-            Ok(if reported { Look::Done(()) } else { Look::Missing(format!("{refused:?}")) })
+            Ok(if reported { Progress::Done(()) } else { Progress::Missing(format!("{refused:?}")) })
         })
         .unwrap();
     }
@@ -76,7 +76,7 @@ fn a_cluster_secret_admits_nodes_only_to_that_cluster() {
     eventually(DEADLINE, "the refusal among connections", || {
         let connections = lab.host(4).meshctl(&["connections"])?;
         let reported = connections.contains("restricted to a different cluster");
-        Ok(if reported { Look::Done(()) } else { Look::Missing(connections) })
+        Ok(if reported { Progress::Done(()) } else { Progress::Missing(connections) })
     })
     .unwrap();
     took("a member under another cluster's name refused on both sides", started_at.elapsed());
@@ -105,8 +105,8 @@ fn revoking_a_cluster_does_not_affect_other_clusters() {
         let removal = scope.spawn(|| lab.host(2).meshctl(&["cluster", "remove", "b"]).unwrap());
         let started_at = Instant::now();
         eventually(DEADLINE, "silence of the other cluster", || {
-            let answers: Answers = of_a.ping(of_b.ipv4().unwrap())?;
-            Ok(if answers.received == 0 { Look::Done(()) } else { Look::Missing("none".into()) })
+            let answers: PingStats = of_a.ping(of_b.ipv4().unwrap())?;
+            Ok(if answers.received == 0 { Progress::Done(()) } else { Progress::Missing("none".into()) })
         })
         .unwrap();
         took_within("revoked cluster disconnected", started_at.elapsed(), Duration::from_secs(5));
@@ -136,7 +136,7 @@ fn revoking_a_cluster_does_not_affect_other_clusters() {
     eventually(DEADLINE, "the member counted as removed", || {
         let peers: Peers = lab.host(1).get("/v1/peers")?;
         let state = peers.peers.iter().find(|peer| peer.nickname == "h5").map(|peer| peer.state);
-        Ok(if state == Some(PeerState::Removed) { Look::Done(()) } else { Look::Missing(format!("{state:?}")) })
+        Ok(if state == Some(PeerState::Removed) { Progress::Done(()) } else { Progress::Missing(format!("{state:?}")) })
     })
     .unwrap();
     reach(&of_a, &fresh);
@@ -158,7 +158,7 @@ fn a_node_that_accepts_a_cluster_secret_later_exchanges_all_records() {
     for (host, name) in [(other, "h2.node.mesh.local"), (late, "h3.node.mesh.local")] {
         eventually(DEADLINE, name, || {
             let found = host.meshctl(&["dns", "lookup", name]);
-            Ok(found.map_or_else(|error| Look::Missing(error.to_string()), |_| Look::Done(())))
+            Ok(found.map_or_else(|error| Progress::Missing(error.to_string()), |_| Progress::Done(())))
         })
         .unwrap();
     }
@@ -167,9 +167,9 @@ fn a_node_that_accepts_a_cluster_secret_later_exchanges_all_records() {
 fn ready(host: &Host) {
     eventually(DEADLINE, &format!("{} to be ready", host.number()), || {
         let Ok(Status { ready, reasons, .. }) = host.get("/v1/status") else {
-            return Ok(Look::Missing(host.log_tail()));
+            return Ok(Progress::Missing(host.log_tail()));
         };
-        Ok(if ready { Look::Done(()) } else { Look::Missing(format!("{reasons:?}")) })
+        Ok(if ready { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
     })
     .unwrap();
 }

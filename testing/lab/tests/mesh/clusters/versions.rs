@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meshwork_api::model::Peers;
-use meshwork_lab::{Lab, Ping, Programs};
+use meshwork_lab::{Binaries, Lab, Ping};
 
 use super::{healthy, reach, wait_for_reason};
 
@@ -19,7 +19,7 @@ struct LaterDaemon(PathBuf);
 
 impl LaterDaemon {
     fn make() -> Self {
-        let mut program = fs::read(Programs::find().unwrap().meshd).unwrap();
+        let mut program = fs::read(Binaries::find().unwrap().meshd).unwrap();
         let found = program.windows(PROTOCOL.len()).position(|bytes| bytes == PROTOCOL).expect("it names its protocol");
         program[found..found + LATER.len()].copy_from_slice(LATER);
         let path = std::env::temp_dir().join(format!("meshd-later-{}", std::process::id()));
