@@ -16,8 +16,11 @@ use crate::ipam::owners::prefixes_of;
 /// A test sends a few packets and briefly copies all small ones.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Used while there is no peer, and after a leak.
+/// Used while there is no peer, after a leak and after an inconclusive test.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Inconclusive tests in a row that are retried early. A host that cannot capture packets never has another result.
+const MAX_RETRIES: u32 = 3;
 
 /// Leaks in a row before a report, because a path may change during one test.
 const MIN_LEAKS: u32 = 2;
@@ -35,11 +38,12 @@ pub(crate) struct SelfTest {
     is_running: bool,
     latest: Option<Outcome>,
     leaks: u32,
+    inconclusive: u32,
 }
 
 impl SelfTest {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next: now + RETRY_INTERVAL, started: 0, is_running: false, latest: None, leaks: 0 }
+        Self { next: now + RETRY_INTERVAL, started: 0, is_running: false, latest: None, leaks: 0, inconclusive: 0 }
     }
 
     /// Returns a test if one is due. It blocks, and its outcome goes to [`Self::finished`].
@@ -67,7 +71,6 @@ impl SelfTest {
         if std::mem::replace(&mut self.is_running, true) {
             return None;
         }
-        self.next = now + if self.leaks == 0 { INTERVAL } else { RETRY_INTERVAL };
         self.started += 1;
         Some(move || {
             let mut marks = [[0; 32]; 2];
@@ -79,6 +82,10 @@ impl SelfTest {
 
     pub(crate) fn finished(&mut self, outcome: Outcome) {
         self.leaks = if outcome.seen == Ok(Captured::Unencrypted) && !outcome.is_vxlan { self.leaks + 1 } else { 0 };
+        let is_conclusive = matches!(outcome.seen, Ok(Captured::Encrypted | Captured::Unencrypted));
+        self.inconclusive = if is_conclusive { 0 } else { self.inconclusive.saturating_add(1) };
+        let retries = self.leaks > 0 || (1..=MAX_RETRIES).contains(&self.inconclusive);
+        self.next = outcome.at + if retries { RETRY_INTERVAL } else { INTERVAL };
         (self.is_running, self.latest) = (false, Some(outcome));
     }
 
@@ -104,6 +111,17 @@ impl SelfTest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leak_and_the_first_inconclusive_tests_are_retried_early() {
+        use Captured::{Encrypted, Nothing, Unencrypted};
+        let (at, mut test) = (Instant::now(), SelfTest::new(Instant::now()));
+        let delays = [Unencrypted, Nothing, Nothing, Nothing, Nothing, Encrypted, Nothing].map(|seen| {
+            test.finished(Outcome { at, peer: "h2".to_owned(), seen: Ok(seen), is_vxlan: false });
+            (test.next - at).as_secs()
+        });
+        assert_eq!(delays, [5, 5, 5, 5, 60, 60, 5]);
+    }
 
     #[test]
     fn only_a_repeated_leak_outside_vxlan_is_a_fault() {
