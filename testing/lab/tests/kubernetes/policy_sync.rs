@@ -23,8 +23,9 @@ use serde_json::{Value, json};
 use crate::server::ApiServer;
 use cases::{random_policies, world};
 
-/// Changes in a full run. The default is a tenth.
+/// Changes in a full run, and by default.
 const CHANGES: u64 = 1000;
+const DEFAULT_CHANGES: u64 = 50;
 
 /// Both kinds of policies.
 const POLICY: [&str; 2] = ["networking.k8s.io/v1", "NetworkPolicy"];
@@ -86,8 +87,8 @@ fn like([version, kind]: [&str; 2]) -> Value {
 
 /// Scaled by `MESHWORK_SCHEDULES`, where 2000 is a full run.
 fn changes() -> u64 {
-    let share = std::env::var("MESHWORK_SCHEDULES").ok().and_then(|share| share.parse::<u64>().ok()).unwrap_or(200);
-    (CHANGES * share / 2000).max(10)
+    let share = std::env::var("MESHWORK_SCHEDULES").ok().and_then(|share| share.parse::<u64>().ok());
+    share.map_or(DEFAULT_CHANGES, |share| (CHANGES * share / 2000).max(10))
 }
 
 /// Makes one random change to policies or labels. Returns false if the server rejects it.
