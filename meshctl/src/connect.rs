@@ -49,8 +49,7 @@ fn wait(client: &Client, target: &str, timeout: Duration) -> anyhow::Result<bool
 }
 
 fn target_state(connections: &[Connection], target: &str) -> TargetState {
-    let linked = |connection: &&Connection| connection.targets.iter().any(|listed| listed == target);
-    if connections.iter().any(|connection| linked(&connection)) {
+    if connections.iter().flat_map(|connection| &connection.targets).any(|listed| listed == target) {
         return TargetState::Connected;
     }
     let of_target = |connection: &&Connection| connection.address == target && connection.peer.is_none();

@@ -22,139 +22,100 @@ pub(crate) trait Resource: Serialize + DeserializeOwned {
     /// The route that returns it.
     const ROUTE: &str;
 
-    /// What `--wait` is waiting for, for progress messages.
-    fn awaited(&self) -> String;
+    /// Whether an incomplete response is a failure even without `--wait`.
+    const IS_CHECK: bool = false;
+
+    /// What `--wait` is still waiting for, if anything.
+    fn awaited(&self) -> Option<String>;
 
     /// The condition of `--wait`.
-    fn is_complete(&self) -> bool;
+    fn is_complete(&self) -> bool {
+        self.awaited().is_none()
+    }
 
     /// Whether the command exits with 0.
     fn is_success(&self) -> bool {
-        true
+        !Self::IS_CHECK || self.is_complete()
     }
 }
 
 impl Resource for Status {
     const ROUTE: &str = "/v1/status";
+    const IS_CHECK: bool = true;
 
-    fn awaited(&self) -> String {
-        format!("the node to become healthy: {}", self.reasons.join("; "))
-    }
-
-    fn is_complete(&self) -> bool {
-        self.healthy
-    }
-
-    fn is_success(&self) -> bool {
-        self.healthy
+    fn awaited(&self) -> Option<String> {
+        (!self.healthy).then(|| format!("the node to become healthy: {}", self.reasons.join("; ")))
     }
 }
 
 impl Resource for Peers {
     const ROUTE: &str = "/v1/peers";
 
-    fn awaited(&self) -> String {
-        "a live peer".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.peers.iter().any(|peer| !peer.is_self && peer.state == PeerState::Alive)
+    fn awaited(&self) -> Option<String> {
+        let is_alone = self.peers.iter().all(|peer| peer.is_self || peer.state != PeerState::Alive);
+        is_alone.then(|| "a live peer".to_owned())
     }
 }
 
 impl Resource for Clusters {
     const ROUTE: &str = "/v1/clusters";
 
-    fn awaited(&self) -> String {
-        "all clusters to become reachable".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.clusters.iter().all(|cluster| cluster.state != ClusterState::Silent)
+    fn awaited(&self) -> Option<String> {
+        let any_unreachable = self.clusters.iter().any(|cluster| cluster.state == ClusterState::Silent);
+        any_unreachable.then(|| "all clusters to become reachable".to_owned())
     }
 }
 
 impl Resource for Connections {
     const ROUTE: &str = "/v1/connections";
 
-    fn awaited(&self) -> String {
-        "an established connection".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.connections.iter().any(|connection| connection.state == ConnectionState::Established)
+    fn awaited(&self) -> Option<String> {
+        let is_alone = self.connections.iter().all(|connection| connection.state != ConnectionState::Established);
+        is_alone.then(|| "an established connection".to_owned())
     }
 }
 
 impl Resource for Multicast {
     const ROUTE: &str = "/v1/multicast";
 
-    fn awaited(&self) -> String {
-        "multicast to be enabled".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.enabled
+    fn awaited(&self) -> Option<String> {
+        (!self.enabled).then(|| "multicast to be enabled".to_owned())
     }
 }
 
 impl Resource for Paths {
     const ROUTE: &str = "/v1/paths";
 
-    fn awaited(&self) -> String {
-        format!(
-            "paths to all peers: {} of {} are up",
-            self.paths.iter().filter(|path| path.up).count(),
-            self.paths.len()
-        )
-    }
-
-    fn is_complete(&self) -> bool {
-        !self.paths.is_empty() && self.paths.iter().all(|path| path.up)
+    fn awaited(&self) -> Option<String> {
+        let (up, all) = (self.paths.iter().filter(|path| path.up).count(), self.paths.len());
+        (all == 0 || up < all).then(|| format!("paths to all peers: {up} of {all} are up"))
     }
 }
 
 impl Resource for Ipam {
     const ROUTE: &str = "/v1/ipam";
+    const IS_CHECK: bool = true;
 
-    fn awaited(&self) -> String {
-        format!("IPAM to become ready: {}", self.summary.reason)
-    }
-
-    fn is_complete(&self) -> bool {
-        self.is_success()
-    }
-
-    fn is_success(&self) -> bool {
-        self.summary.state == IpamState::Ready
+    fn awaited(&self) -> Option<String> {
+        (self.summary.state != IpamState::Ready).then(|| format!("IPAM to become ready: {}", self.summary.reason))
     }
 }
 
 impl Resource for Services {
     const ROUTE: &str = "/v1/services";
 
-    fn awaited(&self) -> String {
-        "a service with an endpoint".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.services.iter().any(|service| !service.endpoints.is_empty())
+    fn awaited(&self) -> Option<String> {
+        let is_empty = self.services.iter().all(|service| service.endpoints.is_empty());
+        is_empty.then(|| "a service with an endpoint".to_owned())
     }
 }
 
 impl Resource for Check {
     const ROUTE: &str = "/v1/ipam/check";
+    const IS_CHECK: bool = true;
 
-    fn awaited(&self) -> String {
-        "the IPAM check to pass".to_owned()
-    }
-
-    fn is_complete(&self) -> bool {
-        self.is_success()
-    }
-
-    fn is_success(&self) -> bool {
-        self.findings.is_empty()
+    fn awaited(&self) -> Option<String> {
+        (!self.findings.is_empty()).then(|| "the IPAM check to pass".to_owned())
     }
 }
 
@@ -167,14 +128,13 @@ pub(crate) fn read<A: Resource>(client: &Client, wait: Option<Duration>) -> Resu
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let response: Result<A, _> = client.clone().with_timeout(left.max(POLL_INTERVAL)).get(A::ROUTE);
-        let should_retry = match &response {
-            Ok(response) => !response.is_complete(),
-            Err(error) => !matches!(error, ClientError::Protocol { .. }),
+        let awaited = match &response {
+            Ok(response) => response.awaited(),
+            Err(ClientError::Protocol { .. }) => None,
+            Err(error) => Some(format!("meshd: {error}")),
         };
-        if !should_retry || left <= POLL_INTERVAL {
-            return response;
-        }
-        progress.update(response.map_or_else(|error| format!("meshd: {error}"), |response| response.awaited()));
+        let Some(awaited) = awaited.filter(|_| left > POLL_INTERVAL) else { return response };
+        progress.update(awaited);
         thread::sleep(POLL_INTERVAL);
     }
 }

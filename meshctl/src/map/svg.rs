@@ -1,7 +1,5 @@
 //! SVG rendering of the map. Details appear as tooltips.
 
-use std::fmt::Write as _;
-
 use meshwork_api::model::{Path, PathKind, Peer, PeerState};
 use meshwork_wire::PeerId;
 
@@ -21,18 +19,15 @@ const NODE: f64 = 9.0;
 pub(super) fn draw(map: &Map) -> String {
     let layout = Layout::of(&map.peers.peers);
     let (width, height) = (layout.size.max(560.0), layout.size + 2.0 * LEGEND);
-    let mut text = format!(
+    let mut lines = vec![format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width:.0} {height:.0}\" width=\"{width:.0}\" height=\"{height:.0}\">\n\
-         <style>{STYLE}</style>\n"
-    );
+         <style>{STYLE}</style>"
+    )];
     for cluster in &layout.clusters {
         let (x, y) = cluster.center;
         let top = y - cluster.radius + 16.0;
-        put(
-            &mut text,
-            format_args!("<circle class=\"cluster\" cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{:.0}\"/>", cluster.radius),
-        );
-        put(&mut text, format_args!("<text x=\"{x:.0}\" y=\"{top:.0}\">{}</text>", escaped(&cluster.name)));
+        lines.push(format!("<circle class=\"cluster\" cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{:.0}\"/>", cluster.radius));
+        lines.push(format!("<text x=\"{x:.0}\" y=\"{top:.0}\">{}</text>", escaped(&cluster.name)));
     }
     let name = |id: &PeerId| {
         let known = map.peers.peers.iter().find(|peer| peer.id == *id).map(|peer| peer.nickname.as_str());
@@ -48,25 +43,21 @@ pub(super) fn draw(map: &Map) -> String {
         let [one, other] = &link.ends;
         let time = link.rtt_us.map(|time| format!(", {}", round_trip(time.into()))).unwrap_or_default();
         let title = format!("{} and {}: control link{time}", name(one), name(other));
-        line("link", &link.ends, &title).into_iter().for_each(|line| put(&mut text, format_args!("{line}")));
+        lines.extend(line("link", &link.ends, &title));
     }
     if let Some(own) = map.peers.peers.iter().find(|peer| peer.is_self) {
         for path in &map.paths.paths {
             let hops: Vec<PeerId> = [own.id].into_iter().chain(path.via.iter().copied()).chain([path.peer]).collect();
             let title = format!("{} to {}: {}", own.nickname, name(&path.peer), describe(path, &name));
             let class = format!("way {}", class_of(path));
-            line(&class, &hops, &title).into_iter().for_each(|line| put(&mut text, format_args!("{line}")));
+            lines.extend(line(&class, &hops, &title));
         }
     }
     for peer in &map.peers.peers {
-        layout.nodes.get(&peer.id).into_iter().for_each(|position| node(&mut text, peer, *position, &name(&peer.id)));
+        layout.nodes.get(&peer.id).into_iter().for_each(|position| node(&mut lines, peer, *position, &name(&peer.id)));
     }
-    legend(&mut text, layout.size + LEGEND / 2.0);
-    text + "</svg>\n"
-}
-
-fn put(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("writing to a string cannot fail");
+    legend(&mut lines, layout.size + LEGEND / 2.0);
+    lines.join("\n") + "\n</svg>\n"
 }
 
 fn class_of(path: &Path) -> &'static str {
@@ -92,7 +83,7 @@ fn describe(path: &Path, name: &impl Fn(&PeerId) -> String) -> String {
     format!("{}: {}", label.join(", "), path.reason)
 }
 
-fn node(text: &mut String, peer: &Peer, (x, y): Point, name: &str) {
+fn node(lines: &mut Vec<String>, peer: &Peer, (x, y): Point, name: &str) {
     let state = match peer.state {
         PeerState::Alive => "alive",
         PeerState::Suspect => "suspect",
@@ -102,38 +93,29 @@ fn node(text: &mut String, peer: &Peer, (x, y): Point, name: &str) {
     let own = if peer.is_self { " self" } else { "" };
     let title = escaped(&format!("{name} ({}): {state}, version {}", peer.id.short(), peer.version));
     let circle = format!("<circle class=\"node {state}{own}\" cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{NODE:.0}\">");
-    put(text, format_args!("{circle}<title>{title}</title></circle>"));
-    put(text, format_args!("<text x=\"{x:.0}\" y=\"{:.0}\">{}</text>", y + NODE + 14.0, escaped(name)));
+    lines.push(format!("{circle}<title>{title}</title></circle>"));
+    lines.push(format!("<text x=\"{x:.0}\" y=\"{:.0}\">{}</text>", y + NODE + 14.0, escaped(name)));
 }
 
-fn legend(text: &mut String, y: f64) {
+fn legend(lines: &mut Vec<String>, y: f64) {
     let paths = [("direct", "direct"), ("vxlan", "VXLAN"), ("relay", "relayed"), ("down", "down")];
     let nodes =
         [("self", "this node"), ("alive", "alive"), ("suspect", "suspect"), ("dead", "dead"), ("removed", "removed")];
     for ((class, label), position) in nodes.into_iter().zip(0_u8..) {
         let (x, y) = (30.0 + 110.0 * f64::from(position), y + LEGEND);
-        put(text, format_args!("<circle class=\"node alive {class}\" cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{NODE:.0}\"/>"));
-        put(text, format_args!("<text x=\"{:.0}\" y=\"{:.0}\">{label}</text>", x + 47.0, y + 4.0));
+        lines.push(format!("<circle class=\"node alive {class}\" cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{NODE:.0}\"/>"));
+        lines.push(format!("<text x=\"{:.0}\" y=\"{:.0}\">{label}</text>", x + 47.0, y + 4.0));
     }
     for ((class, label), position) in paths.into_iter().zip(0_u8..) {
         let x = 20.0 + 135.0 * f64::from(position);
-        put(text, format_args!("<polyline class=\"way {class}\" points=\"{x:.0},{y:.0} {:.0},{y:.0}\"/>", x + 40.0));
-        put(text, format_args!("<text x=\"{:.0}\" y=\"{:.0}\">{label}</text>", x + 75.0, y + 4.0));
+        lines.push(format!("<polyline class=\"way {class}\" points=\"{x:.0},{y:.0} {:.0},{y:.0}\"/>", x + 40.0));
+        lines.push(format!("<text x=\"{:.0}\" y=\"{:.0}\">{label}</text>", x + 75.0, y + 4.0));
     }
 }
 
 /// Escapes untrusted text, such as peers' nicknames, for XML.
 fn escaped(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for character in sanitize(text).chars() {
-        match character {
-            '&' => safe.push_str("&amp;"),
-            '<' => safe.push_str("&lt;"),
-            '>' => safe.push_str("&gt;"),
-            character => safe.push(character),
-        }
-    }
-    safe
+    sanitize(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]

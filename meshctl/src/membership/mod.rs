@@ -106,7 +106,7 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
         return prepare(paths, &invitation);
     }
     match &arguments.secret_file {
-        Some(file) => copy_secret(file, &paths.secret())?,
+        Some(file) => store_secret(&read_secret(file)?, &paths.secret())?,
         None if !arguments.address.is_empty() && !paths.secret().exists() => {
             bail!(
                 "cannot join without the mesh secret: pass --secret-file with a copy of a member's {}",
@@ -130,11 +130,6 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
         text.push_str(&format!("cluster = {}\n", quoted(cluster)?));
     }
     paths::write(&config, &text, 0o644)
-}
-
-/// Copies the secret into the daemon's state directory.
-fn copy_secret(from: &Path, to: &Path) -> anyhow::Result<()> {
-    store_secret(&read_secret(from)?, to)
 }
 
 fn read_secret(path: &Path) -> anyhow::Result<Secret> {

@@ -3,7 +3,7 @@
 use meshwork_api::link::LinkMacs;
 use meshwork_api::model::{Drained, Ipam, IpamPeer, Lease, Leases, PeerState, PodIdentity, Witness};
 
-use super::{Width, columns, list, peer, variant_name};
+use super::{Width, columns, columns_for, list, peer, variant_name};
 use crate::units::{percent, sanitize};
 
 /// The state, one line per owner, and this node's leases.
@@ -31,7 +31,7 @@ pub(crate) fn ipam(response: &Ipam, width: Width) -> String {
 
 /// One line per lease, starting with the columns of `weave ps`.
 pub(crate) fn pods(response: &Leases, width: Width) -> String {
-    let common = |lease: &Lease| {
+    let row = |lease: &Lease| {
         let mac = LinkMacs::of(lease).filter(|_| !lease.address_only).map(|macs| macs.pod.to_string());
         [
             sandbox(&lease.sandbox, width),
@@ -39,20 +39,12 @@ pub(crate) fn pods(response: &Leases, width: Width) -> String {
             list(&lease.addresses),
             pod_name(&lease.pod),
             lease.interface.clone(),
+            lease.netns.clone(),
+            list(lease.pod.labels.iter().map(|(key, value)| format!("{key}={value}"))),
         ]
     };
-    let leases = response.leases.iter();
-    match width {
-        Width::Normal => columns(["SANDBOX", "MAC", "ADDRESSES", "POD", "INTERFACE"], leases.map(common)),
-        Width::Wide => columns(
-            ["SANDBOX", "MAC", "ADDRESSES", "POD", "INTERFACE", "NETNS", "LABELS"],
-            leases.map(|lease| {
-                let [sandbox, mac, addresses, pod, interface] = common(lease);
-                let labels = list(lease.pod.labels.iter().map(|(key, value)| format!("{key}={value}")));
-                [sandbox, mac, addresses, pod, interface, lease.netns.clone(), labels]
-            }),
-        ),
-    }
+    let header = ["SANDBOX", "MAC", "ADDRESSES", "POD", "INTERFACE", "NETNS", "LABELS"];
+    columns_for(width, header, &["NETNS", "LABELS"], response.leases.iter().map(row))
 }
 
 fn pod_name(PodIdentity { namespace, name, .. }: &PodIdentity) -> String {

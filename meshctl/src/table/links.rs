@@ -3,7 +3,7 @@
 use meshwork_api::model::{CandidatePath, Connection, Connections, Direction, Path, PathKind, Paths};
 use meshwork_wire::PeerId;
 
-use super::{Width, by_cluster, columns, list, peer, variant_name};
+use super::{Width, by_cluster, columns, columns_for, list, peer, variant_name};
 use crate::units::{age, bytes, percent, round_trip};
 
 /// One line per control link or target: direction, address and state first, as `weave status connections` had them.
@@ -47,7 +47,7 @@ pub(crate) fn paths(response: &Paths, width: Width) -> String {
         let known = response.paths.iter().find(|path| path.peer == *id);
         peer(Width::Normal, id, known.map_or("", |path| &path.nickname))
     };
-    let common = |path: &Path| {
+    let row = |path: &Path| {
         [
             peer(width, &path.peer, &path.nickname),
             route(path, name),
@@ -56,55 +56,34 @@ pub(crate) fn paths(response: &Paths, width: Width) -> String {
             path.mtu.to_string(),
             path.rtt_us.map(round_trip).unwrap_or_default(),
             path.loss.map(percent).unwrap_or_default(),
+            path.jitter_us.map(round_trip).unwrap_or_default(),
+            path.cipher.clone().unwrap_or_default(),
+            path.handshake_age_s.map(age).unwrap_or_default(),
+            bytes(path.sent_bytes),
+            bytes(path.received_bytes),
+            list(path.ways.iter().map(|known| candidate(known, name))),
+            path.reason.clone(),
         ]
     };
-    by_cluster(
-        &response.paths,
-        |path| &path.cluster,
-        |paths| {
-            let paths = paths.iter().copied();
-            match width {
-                Width::Normal => columns(
-                    ["PEER", "PATH", "STATE", "ENCRYPTION", "MTU", "RTT", "LOSS", "REASON"],
-                    paths.map(|path| {
-                        let [peer, route, state, encryption, mtu, rtt, loss] = common(path);
-                        [peer, route, state, encryption, mtu, rtt, loss, path.reason.clone()]
-                    }),
-                ),
-                Width::Wide => columns(
-                    [
-                        "PEER",
-                        "PATH",
-                        "STATE",
-                        "ENCRYPTION",
-                        "MTU",
-                        "RTT",
-                        "LOSS",
-                        "JITTER",
-                        "CIPHER",
-                        "HANDSHAKE",
-                        "SENT",
-                        "RECEIVED",
-                        "CANDIDATES",
-                        "REASON",
-                    ],
-                    paths.map(|path| {
-                        let [peer, route, state, encryption, mtu, rtt, loss] = common(path);
-                        let cipher = path.cipher.clone().unwrap_or_default();
-                        let handshake = path.handshake_age_s.map(age).unwrap_or_default();
-                        let jitter = path.jitter_us.map(round_trip).unwrap_or_default();
-                        let (sent, received) = (bytes(path.sent_bytes), bytes(path.received_bytes));
-                        let (ways, reason) =
-                            (list(path.ways.iter().map(|known| candidate(known, name))), path.reason.clone());
-                        [
-                            peer, route, state, encryption, mtu, rtt, loss, jitter, cipher, handshake, sent, received,
-                            ways, reason,
-                        ]
-                    }),
-                ),
-            }
-        },
-    )
+    let header = [
+        "PEER",
+        "PATH",
+        "STATE",
+        "ENCRYPTION",
+        "MTU",
+        "RTT",
+        "LOSS",
+        "JITTER",
+        "CIPHER",
+        "HANDSHAKE",
+        "SENT",
+        "RECEIVED",
+        "CANDIDATES",
+        "REASON",
+    ];
+    let wide_only = ["JITTER", "CIPHER", "HANDSHAKE", "SENT", "RECEIVED", "CANDIDATES"];
+    let table = |paths: &[&Path]| columns_for(width, header, &wide_only, paths.iter().copied().map(row));
+    by_cluster(&response.paths, |path| &path.cluster, table)
 }
 
 /// Measurements older than this many seconds are shown with their age.

@@ -44,13 +44,25 @@ pub(crate) enum Width {
 
 /// Aligns `rows` under `header`, two spaces apart, and colours the `STATE` or `RESULT` column.
 fn columns<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    columns_for(Width::Wide, header, &[], rows)
+}
+
+/// Like [`columns`], but shows the columns named in `wide_only` only with `-o wide`.
+fn columns_for<const N: usize>(
+    width: Width,
+    header: [&str; N],
+    wide_only: &[&str],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let shown = || (0..N).filter(|&column| width == Width::Wide || !wide_only.contains(&header[column]));
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header);
+    table.load_style(presets::NOTHING).set_header(shown().map(|column| header[column]));
     let state_column = header.iter().position(|name| ["STATE", "RESULT"].contains(name));
     let mut states = Vec::new();
     for row in rows {
         states.push(state_column.map(|column| row[column].clone()));
-        table.add_row(row.map(|cell| if cell.is_empty() { "-".to_owned() } else { sanitize(&cell) }));
+        let cells = shown().map(|column| &row[column]);
+        table.add_row(cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { sanitize(cell) }));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));

@@ -2,7 +2,7 @@
 
 use meshwork_api::model::{Peer, Peers, Removed};
 
-use super::{Width, by_cluster, columns, list, peer, variant_name};
+use super::{Width, by_cluster, columns_for, list, peer, variant_name};
 use crate::units::{age, sanitize};
 
 /// One line per member, this node first in its cluster.
@@ -17,7 +17,7 @@ pub(crate) fn peers(response: &Peers, width: Width) -> String {
 }
 
 fn table(members: &[&Peer], width: Width) -> String {
-    let common = |member: &Peer| {
+    let row = |member: &Peer| {
         let mark = if member.is_self { " (self)" } else { "" };
         [
             format!("{}{mark}", peer(width, &member.id, &member.nickname)),
@@ -25,21 +25,14 @@ fn table(members: &[&Peer], width: Width) -> String {
             age(member.age_s),
             list(&member.overlay),
             list(&member.endpoints),
+            member.cluster.clone(),
+            member.incarnation.to_string(),
+            member.version.clone(),
+            member.node_uid.clone(),
         ]
     };
-    let members = members.iter().copied();
-    match width {
-        Width::Normal => columns(["PEER", "STATE", "AGE", "OVERLAY", "ENDPOINTS"], members.map(common)),
-        Width::Wide => columns(
-            ["PEER", "STATE", "AGE", "OVERLAY", "ENDPOINTS", "CLUSTER", "INCARNATION", "VERSION", "NODE UID"],
-            members.map(|member| {
-                let [name, state, age, overlay, endpoints] = common(member);
-                let incarnation = member.incarnation.to_string();
-                let [cluster, version, uid] = [&member.cluster, &member.version, &member.node_uid].map(String::clone);
-                [name, state, age, overlay, endpoints, cluster, incarnation, version, uid]
-            }),
-        ),
-    }
+    let header = ["PEER", "STATE", "AGE", "OVERLAY", "ENDPOINTS", "CLUSTER", "INCARNATION", "VERSION", "NODE UID"];
+    columns_for(width, header, &["CLUSTER", "INCARNATION", "VERSION", "NODE UID"], members.iter().copied().map(row))
 }
 
 /// The result of `peer remove`.

@@ -1,8 +1,8 @@
 //! `meshctl policy`.
 
-use meshwork_api::policy::{PolicyList, PolicyStatus};
+use meshwork_api::policy::{PolicyList, PolicyRule, PolicyStatus};
 
-use super::{Width, columns, list};
+use super::{Width, columns_for, list};
 use crate::units::{count, sanitize};
 
 /// A summary, then one line per policy. Wide output adds the rules' counters.
@@ -11,22 +11,8 @@ pub(crate) fn policies(response: &PolicyList, width: Width) -> String {
     let dropped = response.dropped.iter().map(|(direction, packets)| format!("{packets} {direction}"));
     let head =
         format!("rules {state} for {}; packets dropped: {}\n", count(response.links, "local pod"), list(dropped));
-    let table = match width {
-        Width::Normal => {
-            columns(["POLICY", "TIER", "LOCAL PODS", "PASSED", "DROPPED"], response.policies.iter().map(line))
-        }
-        Width::Wide => columns(
-            ["POLICY", "TIER", "LOCAL PODS", "PASSED", "DROPPED", "RULES"],
-            response.policies.iter().map(|policy| {
-                let [name, tier, pods, passed, dropped] = line(policy);
-                let pods = if policy.pods.is_empty() { pods } else { list(&policy.pods) };
-                let rules = policy.rules.iter();
-                let rules =
-                    rules.map(|rule| format!("{} {} {}: {}", rule.direction, rule.rule, rule.action, rule.packets));
-                [name, tier, pods, passed, dropped, list(rules)]
-            }),
-        ),
-    };
+    let rows = response.policies.iter().map(|policy| row(policy, width));
+    let table = columns_for(width, ["POLICY", "TIER", "LOCAL PODS", "PASSED", "DROPPED", "RULES"], &["RULES"], rows);
     let of_policies =
         response.policies.iter().flat_map(|policy| policy.faults.iter().map(move |fault| (&policy.name, fault)));
     let of_policies = of_policies.map(|(name, fault)| format!("policy {name}: {fault}"));
@@ -38,25 +24,26 @@ pub(crate) fn policies(response: &PolicyList, width: Width) -> String {
     head + &table + &faults.iter().map(|fault| format!("problem: {}\n", sanitize(fault))).collect::<String>()
 }
 
-fn line(policy: &PolicyStatus) -> [String; 5] {
+fn row(policy: &PolicyStatus, width: Width) -> [String; 6] {
     let of = |denies: bool| {
         policy.rules.iter().filter(move |rule| (rule.action == "deny") == denies).map(|rule| rule.packets)
     };
     let staged = if policy.staged { ", staged" } else { "" };
+    let names_pods = width == Width::Wide && !policy.pods.is_empty();
+    let rule = |rule: &PolicyRule| format!("{} {} {}: {}", rule.direction, rule.rule, rule.action, rule.packets);
     [
         policy.name.clone(),
         format!("{}{staged}", policy.tier),
-        policy.pods.len().to_string(),
+        if names_pods { list(&policy.pods) } else { policy.pods.len().to_string() },
         of(false).sum::<u64>().to_string(),
         (of(true).sum::<u64>() + policy.dropped).to_string(),
+        list(policy.rules.iter().map(rule)),
     ]
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-
-    use meshwork_api::policy::PolicyRule;
 
     use super::*;
 
