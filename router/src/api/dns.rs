@@ -13,8 +13,7 @@ use meshwork_wire::record::NameData;
 use serde::Deserialize;
 
 use super::Services;
-use super::errors::ApiError;
-use super::routes::{Body, not_saved, read};
+use super::errors::{ApiError, Body, Reply};
 use crate::store::Update;
 
 /// The default TTL. It is short because pods are short-lived.
@@ -36,7 +35,7 @@ fn server(services: &Services) -> Result<&Arc<Dns>, ApiError> {
     services.dns.as_ref().ok_or_else(off)
 }
 
-pub(super) async fn list(State(services): State<Services>) -> Result<Json<DnsRecords>, ApiError> {
+pub(super) async fn list(State(services): State<Services>) -> Reply<DnsRecords> {
     let book = server(&services)?.book();
     let (domain, listed) = book.read(|zones| (zones.mesh.domain().to_string(), zones.mesh.list()));
     let origins = services.node.nicknames(listed.iter().map(|listed| listed.origin).collect()).await?;
@@ -59,10 +58,7 @@ pub(super) struct LookupQuery {
     kind: Option<String>,
 }
 
-pub(super) async fn lookup(
-    State(services): State<Services>,
-    Query(asked): Query<LookupQuery>,
-) -> Result<Json<Answers>, ApiError> {
+pub(super) async fn lookup(State(services): State<Services>, Query(asked): Query<LookupQuery>) -> Reply<Answers> {
     let found = server(&services)?.lookup(&asked.name, asked.kind.as_deref()).await;
     let found = found
         .map_err(|error| ApiError::bad_request(error.to_string(), "specify a name and optionally a record type"))?;
@@ -77,9 +73,8 @@ pub(super) async fn lookup(
 
 pub(super) async fn add(
     State(services): State<Services>,
-    body: Body<DnsRecordChange>,
-) -> Result<Json<DnsRecordChange>, ApiError> {
-    let Json(mut change) = read(body)?;
+    Body(mut change): Body<DnsRecordChange>,
+) -> Reply<DnsRecordChange> {
     let domain = server(&services)?.domain();
     let name = relative(&change.name, domain)?;
     if name.rsplit('.').next() == Some(NODES) || name.split('.').next() == Some(NEAREST) {
@@ -106,17 +101,15 @@ pub(super) async fn add(
             "`meshctl dns list` shows the existing records",
         )
     })?;
-    let remembered = services.store().save(Update::DnsRecords(name, records)).await;
-    remembered.map_err(|error| not_saved(&error, "the record is served, but will be lost on restart"))?;
+    services.save(Update::DnsRecords(name, records), "the record is served, but will be lost on restart").await?;
     change.name = whole;
     Ok(Json(change))
 }
 
 pub(super) async fn remove(
     State(services): State<Services>,
-    body: Body<DnsRecordChange>,
-) -> Result<Json<DnsRecordChange>, ApiError> {
-    let Json(change) = read(body)?;
+    Body(change): Body<DnsRecordChange>,
+) -> Reply<DnsRecordChange> {
     let dns = server(&services)?;
     let (name, data) = (relative(&change.name, dns.domain())?, data(&change, dns.domain())?);
     let (taken, kind) = (name.clone(), change.kind.as_deref().map(str::to_ascii_uppercase));
@@ -127,8 +120,7 @@ pub(super) async fn remove(
     let Some(records) = services.node.remove_dns_records(taken, is_meant).await? else {
         return Err(not_removable(&services, dns, &name).await?);
     };
-    let remembered = services.store().save(Update::DnsRecords(name, records)).await;
-    remembered.map_err(|error| not_saved(&error, "the record may reappear after a restart"))?;
+    services.save(Update::DnsRecords(name, records), "the record may reappear after a restart").await?;
     Ok(Json(change))
 }
 

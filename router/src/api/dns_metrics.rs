@@ -3,18 +3,11 @@
 use std::fmt;
 
 use meshwork_dns::{LATENCY_BUCKETS_US, MetricsSnapshot};
-use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct QueryLabels {
-    zone: &'static str,
-    r#type: &'static str,
-    result: &'static str,
-}
 
 /// A histogram whose buckets the DNS server has already filled.
 #[derive(Debug)]
@@ -33,9 +26,9 @@ impl EncodeMetric for Latency {
 }
 
 pub(super) fn register(registry: &mut Registry, counted: MetricsSnapshot) {
-    let queries = Family::<QueryLabels, Counter>::default();
-    for ([zone, r#type, result], count) in &counted.questions {
-        queries.get_or_create(&QueryLabels { zone, r#type, result }).inc_by(*count);
+    let queries = Family::<[(&str, &str); 3], Counter>::default();
+    for &([zone, kind, result], count) in &counted.questions {
+        queries.get_or_create(&[("zone", zone), ("type", kind), ("result", result)]).inc_by(count);
     }
     registry.register("dns_queries", "DNS queries by zone, type and result", queries.clone());
     registry.register("dns_questions", "Alias of meshwork_dns_queries_total", queries);
@@ -45,9 +38,7 @@ pub(super) fn register(registry: &mut Registry, counted: MetricsSnapshot) {
         ("dns_remembered", "Alias of meshwork_dns_cache_hits_total", counted.remembered),
         ("dns_stale", "Expired DNS answers served during an upstream failure", counted.stale),
     ] {
-        let counter: Counter = Counter::default();
-        counter.inc_by(count);
-        registry.register(name, help, counter);
+        registry.register(name, help, ConstCounter::new(count));
     }
     registry.register("dns_answer_seconds", "DNS response time in seconds", Latency(counted));
 }

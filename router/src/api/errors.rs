@@ -1,13 +1,30 @@
 //! Error responses: a stable code, the cause and a remedy.
 
 use axum::Json;
+use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use meshwork_api::model::{ErrorBody, ErrorDetail};
 use meshwork_ipam::{LeaseError, RemovalError};
+use serde::de::DeserializeOwned;
 
 use crate::datapath::kernel::driver::KernelError;
 use crate::node::{ClusterError, NameError, NodeGone};
+
+/// The result of a handler.
+pub(super) type Reply<T> = Result<Json<T>, ApiError>;
+
+/// A JSON request body. Unlike [`Json`], it rejects bad input with an [`ApiError`].
+pub(super) struct Body<T>(pub(super) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let body = Json::from_request(request, state).await.map(|Json(body)| Self(body));
+        body.map_err(|error| ApiError::bad_request(error.body_text(), "see the API's documentation for the fields"))
+    }
+}
 
 /// An error response.
 pub(super) struct ApiError {

@@ -7,13 +7,12 @@ use meshwork_api::check::{Check, OrphanedLease, Reclaim, Reclaimed};
 use meshwork_api::model::API_VERSION;
 
 use super::Services;
-use super::errors::ApiError;
-use super::routes::{Body, read};
+use super::errors::{ApiError, Body, Reply};
 use crate::node::describe_lease;
 use crate::tasks::check::CheckError;
 use crate::tasks::{check as findings, sandboxes};
 
-pub(super) async fn check(State(services): State<Services>) -> Result<Json<Check>, ApiError> {
+pub(super) async fn check(State(services): State<Services>) -> Reply<Check> {
     let findings = findings::check(&services.allocator, &services.node).await.map_err(|error| match error {
         CheckError::Kernel(error) => kernel_error(&error),
         CheckError::Gone(gone) => gone.into(),
@@ -21,11 +20,8 @@ pub(super) async fn check(State(services): State<Services>) -> Result<Json<Check
     Ok(Json(Check { api: API_VERSION, findings }))
 }
 
-pub(super) async fn reclaim(
-    State(services): State<Services>,
-    body: Body<Reclaim>,
-) -> Result<Json<Reclaimed>, ApiError> {
-    let Json(Reclaim { dry_run }) = read(body)?;
+pub(super) async fn reclaim(State(services): State<Services>, Body(request): Body<Reclaim>) -> Reply<Reclaimed> {
+    let Reclaim { dry_run } = request;
     let gone = sandboxes::reclaim(&services.allocator, &services.node, dry_run).await;
     let gone = gone.map_err(|error| kernel_error(&error))?;
     let leases = gone.into_iter().map(|(lease, reason)| OrphanedLease {

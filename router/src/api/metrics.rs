@@ -1,6 +1,5 @@
 //! Serves Prometheus metrics and the liveness and readiness endpoints.
 
-use std::fmt::Write;
 use std::net::SocketAddr;
 
 use axum::Router;
@@ -9,7 +8,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use meshwork_api::model::{Path, Paths, Status};
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -26,22 +24,6 @@ use crate::observe::work::Work;
 
 /// Maximum concurrent connections: a few scrapers and probes, plus manual requests.
 const CONNECTIONS: usize = 64;
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabel {
-    state: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReasonLabel {
-    reason: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PathLabel {
-    kind: &'static str,
-    direction: &'static str,
-}
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the listener is closed.
 pub async fn serve(
@@ -82,11 +64,8 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
             (StatusCode::OK, "ready\n").into_response()
         }
         Ok((status, _)) => {
-            let mut body = String::from("not ready\n");
-            for reason in status.reasons {
-                writeln!(body, "{reason}").expect("writing to a string cannot fail");
-            }
-            (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+            let reasons: String = status.reasons.into_iter().map(|reason| reason + "\n").collect();
+            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready\n{reasons}")).into_response()
         }
         Err(gone) => (StatusCode::SERVICE_UNAVAILABLE, format!("{gone}\n")).into_response(),
     }
@@ -115,29 +94,23 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
 fn registry(status: &Status, paths: &Paths) -> Registry {
     let mut registry = Registry::with_prefix("meshwork");
 
-    let build: Family<[(&str, String); 1], Gauge> = Family::default();
-    build.get_or_create(&[("version", status.version.clone())]).set(1);
+    let build = gauges("version", [(status.version.clone(), 1)]);
     registry.register("build_info", "Always 1, labelled with the meshd version", build);
 
-    let peers = Family::<StateLabel, Gauge>::default();
-    for (state, count) in &status.peers {
-        peers.get_or_create(&StateLabel { state: word(state) }).set(gauge(*count as u64));
-    }
+    let peers = gauges("state", status.peers.iter().map(|(state, count)| (variant_name(state), *count as u64)));
     registry.register("peers", "Mesh members by state, including this node", peers);
 
-    let connections = Family::<StateLabel, Gauge>::default();
-    for (state, count) in &status.connections {
-        connections.get_or_create(&StateLabel { state: word(state) }).set(gauge(*count as u64));
-    }
+    let connections =
+        gauges("state", status.connections.iter().map(|(state, count)| (variant_name(state), *count as u64)));
     registry.register("connections", "Control links and unconnected dial targets by state", connections);
 
-    let drops = Family::<ReasonLabel, Counter>::default();
+    let drops = Family::<[(&str, String); 1], Counter>::default();
     for (reason, count) in &status.drops {
-        drops.get_or_create(&ReasonLabel { reason: reason.clone() }).inc_by(*count);
+        drops.get_or_create(&[("reason", reason.clone())]).inc_by(*count);
     }
     registry.register("drops", "Dropped packets, frames and connections by reason", drops);
 
-    let bytes = Family::<PathLabel, Counter>::default();
+    let bytes = Family::<[(&str, &str); 2], Counter>::default();
     let total = |bytes: fn(&Path) -> u64| paths.paths.iter().map(bytes).sum::<u64>();
     for (kind, direction, count) in [
         ("direct", "sent", total(|path| path.sent_bytes)),
@@ -145,23 +118,18 @@ fn registry(status: &Status, paths: &Paths) -> Registry {
         ("vxlan", "sent", paths.clear.sent_bytes),
         ("vxlan", "received", paths.clear.received_bytes),
     ] {
-        bytes.get_or_create(&PathLabel { kind, direction }).inc_by(count);
+        bytes.get_or_create(&[("kind", kind), ("direction", direction)]).inc_by(count);
     }
     registry.register("path_bytes", "Bytes of pod traffic by path kind and direction", bytes);
 
-    let relayed: Counter = Counter::default();
-    relayed.inc_by(paths.relayed.bytes);
+    let relayed = ConstCounter::new(paths.relayed.bytes);
     registry.register("relayed_bytes", "Bytes of encrypted traffic relayed for other nodes", relayed);
 
-    let blocked: Counter = Counter::default();
-    blocked.inc_by(status.clear_blocked_packets);
+    let blocked = ConstCounter::new(status.clear_blocked_packets);
     registry.register("clear_blocked_packets", "Overlay packets dropped to prevent unencrypted transit", blocked);
 
-    let addresses = Family::<StateLabel, Gauge>::default();
-    for (state, count) in [("owned", status.ipam.owned), ("allocated", status.ipam.allocated)] {
-        addresses.get_or_create(&StateLabel { state: state.to_owned() }).set(gauge(count));
-    }
-    registry.register("ipam_addresses", "IPv4 addresses of this node by state", addresses);
+    let addresses = [("owned".to_owned(), status.ipam.owned), ("allocated".to_owned(), status.ipam.allocated)];
+    registry.register("ipam_addresses", "IPv4 addresses of this node by state", gauges("state", addresses));
     registry
 }
 
@@ -178,14 +146,19 @@ fn register_work(registry: &mut Registry, work: Work) {
     registry.register("event_loop_lag_seconds", "Smoothed lateness of timers, which rises under overload", lag);
 }
 
-fn gauge(count: u64) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
+/// One gauge for each value of `label`.
+fn gauges(label: &str, counts: impl IntoIterator<Item = (String, u64)>) -> Family<[(&str, String); 1], Gauge> {
+    let family = Family::<_, Gauge>::default();
+    for (value, count) in counts {
+        family.get_or_create(&[(label, value)]).set(i64::try_from(count).unwrap_or(i64::MAX));
+    }
+    family
 }
 
 /// The JSON spelling of a state.
-fn word<T: serde::Serialize>(state: &T) -> String {
+fn variant_name<T: serde::Serialize>(state: &T) -> String {
     match serde_json::to_value(state) {
-        Ok(serde_json::Value::String(word)) => word,
+        Ok(serde_json::Value::String(name)) => name,
         _ => "unknown".to_owned(),
     }
 }

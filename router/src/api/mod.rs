@@ -28,12 +28,15 @@ pub use streams::Slots as StreamSlots;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use axum::http::StatusCode;
 use meshwork_dns::Dns;
 
+use self::errors::ApiError;
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::ipam::allocator::Allocator;
 use crate::log::LogFilter;
 use crate::node::NodeHandle;
+use crate::store::Update;
 use crate::takeover::TakeoverQueue;
 
 /// The state that handlers share.
@@ -60,7 +63,10 @@ pub struct Services {
 }
 
 impl Services {
-    fn store(&self) -> &crate::store::Store {
-        self.allocator.store()
+    /// Persists a change. If that fails, `consequence` is the error's hint.
+    async fn save(&self, update: Update, consequence: &str) -> Result<(), ApiError> {
+        let saved = self.allocator.store().save(update).await;
+        saved
+            .map_err(|error| ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "storage", error.to_string(), consequence))
     }
 }

@@ -12,8 +12,7 @@ use meshwork_wire::record::PodKey;
 use tokio::task::spawn_blocking;
 
 use super::Services;
-use super::errors::ApiError;
-use super::routes::{Body, read};
+use super::errors::{ApiError, Body, Reply};
 use crate::datapath::kernel::held_by_pods;
 use crate::node::host_interface;
 use crate::tasks::sandboxes;
@@ -30,8 +29,7 @@ const MAX_NAME: usize = meshwork_gossip::limits::MAX_KEY - 8;
 /// Maximum bytes of all fields, so that the gossip entry has room for addresses and lengths.
 const MAX_POD: usize = meshwork_gossip::limits::MAX_VALUE - 1024;
 
-pub(super) async fn lease(State(services): State<Services>, body: Body<LeaseRequest>) -> Result<Json<Lease>, ApiError> {
-    let Json(request) = read(body)?;
+pub(super) async fn lease(State(services): State<Services>, Body(request): Body<LeaseRequest>) -> Reply<Lease> {
     check(&request)?;
     let mtu = request.mtu;
     let lease = match services.allocator.lease(into_ipam(request).await?, LEASE_DEADLINE).await {
@@ -54,8 +52,8 @@ async fn refused(services: &Services, error: LeaseError) -> Result<ApiError, Api
     Ok(ApiError::of_lease(&error, message))
 }
 
-pub(super) async fn confirm(State(services): State<Services>, body: Body<LeaseName>) -> Result<Json<Lease>, ApiError> {
-    let Json(LeaseName { sandbox, interface }) = read(body)?;
+pub(super) async fn confirm(State(services): State<Services>, Body(request): Body<LeaseName>) -> Reply<Lease> {
+    let LeaseName { sandbox, interface } = request;
     let Some(interface) = interface else {
         return Err(ApiError::bad_request("cannot confirm a lease without an interface", "set `interface`"));
     };
@@ -75,8 +73,8 @@ fn key(lease: &Lease) -> PodKey {
     PodKey { sandbox: lease.sandbox.clone(), interface: lease.interface.clone() }
 }
 
-pub(super) async fn release(State(services): State<Services>, body: Body<LeaseName>) -> Result<Json<Done>, ApiError> {
-    let Json(LeaseName { sandbox, interface }) = read(body)?;
+pub(super) async fn release(State(services): State<Services>, Body(request): Body<LeaseName>) -> Reply<Done> {
+    let LeaseName { sandbox, interface } = request;
     // The link is removed first, so that an address is never reused while a pod still has it.
     let links = services.node.detach(sandbox.clone(), interface.clone()).await?;
     for link in &links {

@@ -12,8 +12,7 @@ use meshwork_state::Switch;
 use tokio::net::UnixStream;
 
 use super::Services;
-use super::errors::ApiError;
-use super::routes::{Body, not_saved, read};
+use super::errors::{ApiError, Body, Reply};
 use crate::policy::NoRules;
 use crate::store::Update;
 
@@ -25,14 +24,10 @@ impl From<NoRules> for ApiError {
 }
 
 /// `POST /v1/policy/links`
-pub(super) async fn links(
-    State(services): State<Services>,
-    body: Body<InstalledRules>,
-) -> Result<Json<PodsWait>, ApiError> {
-    let Json(InstalledRules { links, leaves, labels }) = read(body)?;
+pub(super) async fn links(State(services): State<Services>, Body(request): Body<InstalledRules>) -> Reply<PodsWait> {
+    let InstalledRules { links, leaves, labels } = request;
     if services.policy.is_registered() == leaves {
-        let remembered = services.store().save(Update::Switch(Switch::PolicyController, !leaves)).await;
-        remembered.map_err(|error| not_saved(&error, "nothing was changed; try again"))?;
+        services.save(Update::Switch(Switch::PolicyController, !leaves), "nothing was changed; try again").await?;
     }
     services.policy.register(!leaves, links);
     services.kernel.protect_policy(services.policy.needs_interlock());
@@ -41,7 +36,7 @@ pub(super) async fn links(
 }
 
 /// `GET /v1/policy/labels`
-pub(super) async fn labels(State(services): State<Services>) -> Result<Json<SharedLabels>, ApiError> {
+pub(super) async fn labels(State(services): State<Services>) -> Reply<SharedLabels> {
     Ok(Json(services.node.shared_labels().await?))
 }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::extract::rejection::JsonRejection;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -18,15 +17,11 @@ use meshwork_state::Switch;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
-use super::errors::ApiError;
+use super::errors::{ApiError, Body, Reply};
 use super::{Services, dns, leases, pods, policy, services, streams, takeover};
 use crate::config::Target;
-use crate::ipam::allocator::StoreError;
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::store::Update;
-
-/// A JSON request body, or why it was rejected.
-pub(super) type Body<T> = Result<Json<T>, JsonRejection>;
 
 /// Largest request body: a pod with all the labels that Kubernetes allows.
 const BODY_LIMIT: usize = 256 * 1024;
@@ -93,20 +88,20 @@ fn router(services: Services) -> Router {
         .with_state(services)
 }
 
-async fn status(State(services): State<Services>) -> Result<Json<Status>, ApiError> {
+async fn status(State(services): State<Services>) -> Reply<Status> {
     Ok(Json(services.node.status().await?))
 }
 
-async fn health(State(services): State<Services>) -> Result<Json<ProbeReport>, ApiError> {
+async fn health(State(services): State<Services>) -> Reply<ProbeReport> {
     Ok(Json(services.node.health().await?))
 }
 
-async fn peers(State(services): State<Services>) -> Result<Json<Peers>, ApiError> {
+async fn peers(State(services): State<Services>) -> Reply<Peers> {
     Ok(Json(services.node.peers().await?))
 }
 
-async fn remove_peer(State(services): State<Services>, body: Body<Removal>) -> Result<Json<Removed>, ApiError> {
-    let Json(Removal { peer, force, patience_s }) = read(body)?;
+async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<Removed> {
+    let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
     let peer = services.node.removal_target(peer).await??;
     match services.allocator.remove(peer.id, force, timeout).await {
@@ -125,45 +120,40 @@ fn timeout(seconds: f64) -> Result<Duration, ApiError> {
     timeout.ok_or_else(wrong)
 }
 
-async fn connections(State(services): State<Services>) -> Result<Json<Connections>, ApiError> {
+async fn connections(State(services): State<Services>) -> Reply<Connections> {
     Ok(Json(services.node.connections().await?))
 }
 
-async fn clusters(State(services): State<Services>) -> Result<Json<Clusters>, ApiError> {
+async fn clusters(State(services): State<Services>) -> Reply<Clusters> {
     Ok(Json(services.node.clusters().await?))
 }
 
-async fn revoke_cluster(
-    State(services): State<Services>,
-    body: Body<ClusterName>,
-) -> Result<Json<RevokedCluster>, ApiError> {
-    let Json(ClusterName { name }) = read(body)?;
-    Ok(Json(services.node.revoke_cluster(name).await??))
+async fn revoke_cluster(State(services): State<Services>, Body(request): Body<ClusterName>) -> Reply<RevokedCluster> {
+    Ok(Json(services.node.revoke_cluster(request.name).await??))
 }
 
-async fn admit(State(services): State<Services>, body: Body<ClusterName>) -> Result<Json<Done>, ApiError> {
-    let Json(ClusterName { name }) = read(body)?;
-    services.node.admit_cluster(name).await??;
+async fn admit(State(services): State<Services>, Body(request): Body<ClusterName>) -> Reply<Done> {
+    services.node.admit_cluster(request.name).await??;
     Ok(Json(Done {}))
 }
 
-async fn links(State(services): State<Services>) -> Result<Json<MeshLinks>, ApiError> {
+async fn links(State(services): State<Services>) -> Reply<MeshLinks> {
     Ok(Json(services.node.mesh_links().await?))
 }
 
-async fn paths(State(services): State<Services>) -> Result<Json<Paths>, ApiError> {
+async fn paths(State(services): State<Services>) -> Reply<Paths> {
     Ok(Json(services.node.paths().await?))
 }
 
-async fn multicast(State(services): State<Services>) -> Result<Json<Multicast>, ApiError> {
+async fn multicast(State(services): State<Services>) -> Reply<Multicast> {
     Ok(Json(services.node.multicast().await?))
 }
 
-async fn ipam(State(services): State<Services>) -> Result<Json<Ipam>, ApiError> {
+async fn ipam(State(services): State<Services>) -> Reply<Ipam> {
     Ok(Json(services.node.ipam().await?))
 }
 
-async fn trust(State(services): State<Services>) -> Result<Json<Done>, ApiError> {
+async fn trust(State(services): State<Services>) -> Reply<Done> {
     if !services.allocator.input(Input::Trust) {
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "the allocator is busy", "try again"));
     }
@@ -171,9 +161,8 @@ async fn trust(State(services): State<Services>) -> Result<Json<Done>, ApiError>
     Ok(Json(Done {}))
 }
 
-async fn drain(State(services): State<Services>, body: Body<Drain>) -> Result<Json<Drained>, ApiError> {
-    let Json(Drain { patience_s }) = read(body)?;
-    let timeout = timeout(patience_s)?;
+async fn drain(State(services): State<Services>, Body(request): Body<Drain>) -> Reply<Drained> {
+    let timeout = timeout(request.patience_s)?;
     services.node.drain().await?;
     let left = services.allocator.leave(timeout).await.err();
     let pods = services.node.leases().await?;
@@ -190,29 +179,29 @@ async fn version() -> Json<VersionInfo> {
     })
 }
 
-async fn connect(State(services): State<Services>, body: Body<TargetModel>) -> Result<Json<TargetModel>, ApiError> {
-    let Json(given) = read(body)?;
+async fn connect(State(services): State<Services>, Body(given): Body<TargetModel>) -> Reply<TargetModel> {
     let target = target(&given)?;
     let address = target.to_string();
     services.node.connect(target).await?;
     if given.passing {
         return Ok(Json(TargetModel { address, passing: true }));
     }
-    let remembered = services.store().save(Update::Target { target: address.clone(), keep: true }).await;
-    remembered.map_err(|error| not_saved(&error, "the target is dialled, but will be lost on restart"))?;
+    services
+        .save(
+            Update::Target { target: address.clone(), keep: true },
+            "the target is dialled, but will be lost on restart",
+        )
+        .await?;
     Ok(Json(TargetModel { address, passing: false }))
 }
 
-pub(super) fn not_saved(error: &StoreError, consequence: &str) -> ApiError {
-    ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "storage", error.to_string(), consequence)
-}
-
-async fn forget(State(services): State<Services>, body: Body<TargetModel>) -> Result<Json<Done>, ApiError> {
-    let target = target(&read(body)?.0)?;
+async fn forget(State(services): State<Services>, Body(given): Body<TargetModel>) -> Reply<Done> {
+    let target = target(&given)?;
     let name = target.to_string();
     let known = services.node.forget(target).await?;
-    let forgotten = services.store().save(Update::Target { target: name.clone(), keep: false }).await;
-    forgotten.map_err(|error| not_saved(&error, "the target may reappear after a restart"))?;
+    services
+        .save(Update::Target { target: name.clone(), keep: false }, "the target may reappear after a restart")
+        .await?;
     if known {
         Ok(Json(Done {}))
     } else {
@@ -224,34 +213,29 @@ async fn forget(State(services): State<Services>, body: Body<TargetModel>) -> Re
     }
 }
 
-async fn force_encryption(
-    State(services): State<Services>,
-    body: Body<ForceEncryption>,
-) -> Result<Json<Done>, ApiError> {
-    let Json(ForceEncryption { peer, sealed }) = read(body)?;
-    services.node.force_encryption(peer, sealed).await??;
+async fn force_encryption(State(services): State<Services>, Body(request): Body<ForceEncryption>) -> Reply<Done> {
+    services.node.force_encryption(request.peer, request.sealed).await??;
     Ok(Json(Done {}))
 }
 
-async fn expose(State(services): State<Services>) -> Result<Json<Exposure>, ApiError> {
+async fn expose(State(services): State<Services>) -> Reply<Exposure> {
     set_exposed(&services, true).await
 }
 
-async fn hide(State(services): State<Services>) -> Result<Json<Exposure>, ApiError> {
+async fn hide(State(services): State<Services>) -> Reply<Exposure> {
     set_exposed(&services, false).await
 }
 
 /// Responds after the kernel is updated, so that the client can connect at once.
-async fn set_exposed(services: &Services, exposed: bool) -> Result<Json<Exposure>, ApiError> {
+async fn set_exposed(services: &Services, exposed: bool) -> Reply<Exposure> {
     // Saved first, because a restart would silently undo an unsaved change.
-    let remembered = services.store().save(Update::Switch(Switch::Exposed, exposed)).await;
-    remembered.map_err(|error| not_saved(&error, "nothing was changed; try again"))?;
+    services.save(Update::Switch(Switch::Exposed, exposed), "nothing was changed; try again").await?;
     let addresses = services.node.set_exposed(exposed).await??;
     Ok(Json(Exposure { exposed, addresses }))
 }
 
-async fn log(State(services): State<Services>, body: Body<LogFilter>) -> Result<Json<Done>, ApiError> {
-    let Json(LogFilter { filter }) = read(body)?;
+async fn log(State(services): State<Services>, Body(request): Body<LogFilter>) -> Reply<Done> {
+    let LogFilter { filter } = request;
     services
         .log
         .set(&filter)
@@ -263,11 +247,6 @@ async fn log(State(services): State<Services>, body: Body<LogFilter>) -> Result<
 fn target(target: &TargetModel) -> Result<Target, ApiError> {
     Target::parse(&target.address)
         .map_err(|message| ApiError::bad_request(message, "use HOST, HOST:PORT or [IPV6]:PORT"))
-}
-
-/// Converts a rejected body into an API error.
-pub(super) fn read<T>(body: Body<T>) -> Result<Json<T>, ApiError> {
-    body.map_err(|rejection| ApiError::bad_request(rejection.body_text(), "see the API's documentation for the fields"))
 }
 
 async fn unknown() -> ApiError {

@@ -8,8 +8,7 @@ use meshwork_api::service::{HostExport, HostExported, ServiceExports, Services a
 use meshwork_dns::zones::services::DOMAIN;
 
 use super::Services;
-use super::errors::ApiError;
-use super::routes::{Body, not_saved, read};
+use super::errors::{ApiError, Body, Reply};
 use crate::node::{ExportError, HOST};
 use crate::store::Update;
 
@@ -33,26 +32,22 @@ impl From<ExportError> for ApiError {
     }
 }
 
-pub(super) async fn list(State(services): State<Services>) -> Result<Json<SharedServices>, ApiError> {
+pub(super) async fn list(State(services): State<Services>) -> Reply<SharedServices> {
     Ok(Json(services.node.shared_services().await?))
 }
 
-pub(super) async fn export(
-    State(services): State<Services>,
-    body: Body<ServiceExports>,
-) -> Result<Json<Done>, ApiError> {
-    let Json(ServiceExports { source, services: offered }) = read(body)?;
+pub(super) async fn export(State(services): State<Services>, Body(request): Body<ServiceExports>) -> Reply<Done> {
+    let ServiceExports { source, services: offered } = request;
     let offered = services.node.set_exports(source.clone(), offered).await??;
-    let remembered = services.store().save(Update::Exports(source, offered)).await;
-    remembered.map_err(|error| not_saved(&error, NOT_SAVED))?;
+    services.save(Update::Exports(source, offered), NOT_SAVED).await?;
     Ok(Json(Done {}))
 }
 
 pub(super) async fn export_from_host(
     State(services): State<Services>,
-    body: Body<HostExport>,
-) -> Result<Json<HostExported>, ApiError> {
-    let Json(HostExport { service, record }) = read(body)?;
+    Body(request): Body<HostExport>,
+) -> Reply<HostExported> {
+    let HostExport { service, record } = request;
     let name = format!("{}.{}.svc.{DOMAIN}", service.name, service.namespace);
     let mut endpoints = record.iter().flat_map(|record| &record.endpoints);
     let by_host = endpoints.any(|endpoint| endpoint.addresses.is_empty());
@@ -60,7 +55,6 @@ pub(super) async fn export_from_host(
         let message = format!("{name} was not exported with meshctl on this host");
         return Err(ApiError::not_found("unknown_service", message, "`meshctl services` shows where it is exported"));
     };
-    let remembered = services.store().save(Update::Exports(HOST.to_owned(), offered)).await;
-    remembered.map_err(|error| not_saved(&error, NOT_SAVED))?;
+    services.save(Update::Exports(HOST.to_owned(), offered), NOT_SAVED).await?;
     Ok(Json(HostExported { name, hidden: by_host && services.node.is_hidden().await? }))
 }
