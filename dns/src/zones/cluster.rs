@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use hickory_server::proto::op::ResponseCode;
-use hickory_server::proto::rr::rdata::{CNAME, NS, SRV};
+use hickory_server::proto::rr::rdata::{CNAME, SRV};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 
 use super::reply::{Apex, Reply, TTL, text};
@@ -168,11 +168,7 @@ impl ClusterZone {
         let names: Vec<&[u8]> = labels(within).collect();
         let is = |exists: bool| if exists { apex.found(Vec::new()) } else { apex.nxdomain() };
         match *names {
-            [] => apex.found(match kind {
-                RecordType::SOA => vec![apex.soa()],
-                RecordType::NS => vec![record(RData::NS(NS(apex.server.clone())))],
-                _ => Vec::new(),
-            }),
+            [] => apex.find(owner, kind),
             [b"dns-version"] => apex.found(match kind {
                 RecordType::TXT => vec![record(text(VERSION))],
                 _ => Vec::new(),

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
-use hickory_server::proto::rr::rdata::{CNAME, NS, SRV};
+use hickory_server::proto::rr::rdata::{CNAME, SRV};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{NameData, NameOwner, NameRecord, PodKey, PodRecord};
@@ -248,11 +248,7 @@ impl MeshZone {
         let apex = self.apex(serial);
         let owner = name_of(name);
         if within.is_empty() {
-            return apex.found(match kind {
-                RecordType::SOA => vec![apex.soa()],
-                RecordType::NS => vec![Record::from_rdata(owner, TTL, RData::NS(NS(apex.server.clone())))],
-                _ => Vec::new(),
-            });
+            return apex.find(owner, kind);
         }
         let (wanted, is_nearest) = self.wanted(within);
         let mut valid_entries = self.valid_entries(wanted).peekable();

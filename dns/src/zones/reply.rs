@@ -1,8 +1,8 @@
 //! Replies before encoding.
 
 use hickory_server::proto::op::ResponseCode;
-use hickory_server::proto::rr::rdata::{SOA, TXT};
-use hickory_server::proto::rr::{Name, RData, Record};
+use hickory_server::proto::rr::rdata::{NS, SOA, TXT};
+use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 
 /// The number of addresses that fit in a message, with room for preceding records.
 pub(crate) const MAX_RECORDS: usize = 2_000;
@@ -61,14 +61,16 @@ impl Apex {
     pub(crate) fn found(&self, mut answers: Vec<Record>) -> Reply {
         answers.truncate(MAX_RECORDS);
         let authorities = if answers.is_empty() { vec![self.soa()] } else { Vec::new() };
-        Reply {
-            code: ResponseCode::NoError,
-            authoritative: true,
-            authentic: false,
-            answers,
-            authorities,
-            additionals: Vec::new(),
-        }
+        Reply { authoritative: true, answers, authorities, ..Reply::failure(ResponseCode::NoError) }
+    }
+
+    /// Answers a query for the zone's own name.
+    pub(crate) fn find(&self, owner: Name, kind: RecordType) -> Reply {
+        self.found(match kind {
+            RecordType::SOA => vec![self.soa()],
+            RecordType::NS => vec![Record::from_rdata(owner, TTL, RData::NS(NS(self.server.clone())))],
+            _ => Vec::new(),
+        })
     }
 
     /// An NXDOMAIN reply.

@@ -11,11 +11,10 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use hickory_server::proto::rr::rdata::NS;
-use hickory_server::proto::rr::{Name, RData, Record, RecordType};
+use hickory_server::proto::rr::{Name, RecordType};
 
 use super::cluster::{Target, is_port, label_key, label_of, reply_of, service_key};
-use super::reply::{Apex, Reply, TTL};
+use super::reply::{Apex, Reply};
 use crate::name::{WireName, labels, name_of};
 
 /// The domain defined by KEP-1645.
@@ -108,11 +107,7 @@ impl ServicesZone {
         let apex = Apex { name: self.domain.to_name(), ..apex };
         let names: Vec<&[u8]> = labels(within).collect();
         match names.as_slice() {
-            [] => apex.found(match kind {
-                RecordType::SOA => vec![apex.soa()],
-                RecordType::NS => vec![Record::from_rdata(name_of(name), TTL, RData::NS(NS(apex.server.clone())))],
-                _ => Vec::new(),
-            }),
+            [] => apex.find(name_of(name), kind),
             [b"svc"] => apex.found(Vec::new()),
             [namespace, b"svc"] if self.namespaces.contains(&label_key(namespace)) => apex.found(Vec::new()),
             [before @ .., service, namespace, b"svc"] => {
