@@ -8,6 +8,7 @@ mod flags;
 mod help;
 mod host;
 mod recovery;
+mod resolve;
 mod ring_start;
 
 use std::net::SocketAddr;
