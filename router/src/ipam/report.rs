@@ -119,6 +119,49 @@ fn listed(blocks: &[Ipv4Net]) -> (String, Vec<IpNet>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Fixture, ring};
+
+    /// The kind and reason of each event that `view` causes.
+    fn update(events: &mut RingEvents, mesh: &Mesh, view: &View) -> Vec<(EventKind, String)> {
+        let before = mesh.events().list().len();
+        events.update(mesh, view, &summary(mesh, view, [IpNet::default(); 2]));
+        mesh.events().list().into_iter().skip(before).map(|event| (event.happening, event.reason)).collect()
+    }
+
+    #[test]
+    fn each_state_change_is_recorded_once_and_restored_blocks_are_not() {
+        let Fixture { mesh, .. } = Fixture::new(&[]);
+        let mut view = ring(&[(mesh.me(), "10.32.0.0/12")]);
+        let mut events = RingEvents::new(&view);
+        for (state, kind) in [
+            (StatusState::Waiting, EventKind::RingWaiting),
+            (StatusState::Seeding, EventKind::RingSeeding),
+            (StatusState::Ready, EventKind::RingReady),
+            (StatusState::Conflict, EventKind::RingConflict),
+        ] {
+            (view.status.state, view.status.reason) = (state, "cause".to_owned());
+            assert_eq!(update(&mut events, &mesh, &view), [(kind, "cause".to_owned())]);
+            assert_eq!(update(&mut events, &mesh, &view), []);
+        }
+    }
+
+    #[test]
+    fn only_transfers_to_and_from_this_node_are_recorded() {
+        let Fixture { mesh, .. } = Fixture::new(&[]);
+        let (me, second, third) = (mesh.me(), PeerId([2; 16]), PeerId([3; 16]));
+        let (all, lower, upper) = ("10.32.0.0/12", "10.32.0.0/13", "10.40.0.0/13");
+        let blocks = |block: &str| vec![block.parse().unwrap()];
+        let mut events = RingEvents::new(&ring(&[]));
+        let mut kinds = |owners: &[(PeerId, &str)]| -> Vec<_> {
+            update(&mut events, &mesh, &ring(owners)).into_iter().map(|(kind, _)| kind).collect()
+        };
+        assert_eq!(kinds(&[]), [EventKind::RingReady]);
+        assert_eq!(kinds(&[(me, all)]), [EventKind::PartsGained { parts: blocks(all), from: None }]);
+        let donated = EventKind::PartsGiven { parts: blocks(upper), to: Some(second) };
+        assert_eq!(kinds(&[(me, lower), (second, upper)]), [donated]);
+        assert_eq!(kinds(&[(me, lower), (third, upper)]), []);
+        assert_eq!(kinds(&[(me, all)]), [EventKind::PartsGained { parts: blocks(upper), from: Some(third) }]);
+    }
 
     #[test]
     fn a_long_list_of_blocks_is_abbreviated() {

@@ -193,6 +193,66 @@ fn with_local_endpoints(source: &str, offered: &[ExportedService], held: &BTreeS
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Fixture, lease, view};
+
+    /// A service with one endpoint, at `10.32.0.<pod>` or else on the host.
+    fn service(name: &str, pod: Option<u8>) -> ExportedService {
+        let addresses = Vec::from_iter(pod.map(|last| IpAddr::from([10, 32, 0, last])));
+        let endpoints = vec![ServiceEndpoint { addresses, hostname: String::new(), ports: Vec::new() }];
+        let key = ServiceKey { namespace: "default".to_owned(), name: name.to_owned() };
+        (key, ServiceRecord { since_s: 1, is_headless: false, ports: Vec::new(), endpoints })
+    }
+
+    fn published(gossip: &Gossip) -> Vec<ExportedService> {
+        gossip.own::<ServicesStore>().collect()
+    }
+
+    #[test]
+    fn a_rejected_replacement_changes_nothing() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
+        let mut replace = |source, services: &[_]| exports.replace(now, mesh.gossip_mut(), &view, source, services);
+        let web = [service("web", Some(2))];
+        replace(HOST, &web).unwrap();
+        assert!(matches!(replace("other", &[]), Err(ExportError::Source(_))));
+        assert!(matches!(replace(HOST, &[service("a.b", Some(2))]), Err(ExportError::Name(_))));
+        assert!(matches!(replace(HOST, &[service("db", Some(3))]), Err(ExportError::NobodyThere(_))));
+        let many: Vec<_> = (0..1000).map(|number| service(&format!("web-{number}"), Some(2))).collect();
+        assert!(matches!(replace(HOST, &many), Err(ExportError::TooMany { .. })));
+        assert_eq!(exports.of(HOST), web);
+        assert_eq!(published(mesh.gossip()), web);
+    }
+
+    #[test]
+    fn a_restored_export_is_published_until_its_lease_is_released() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let web = vec![service("web", Some(2))];
+        let mut exports = Exports::new([(HOST.to_owned(), web.clone())].into());
+        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[&lease("pod", 2)]), &[]), []);
+        assert_eq!(published(mesh.gossip()), web);
+        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[]), [(HOST.to_owned(), Vec::new())]);
+        assert_eq!(published(mesh.gossip()), []);
+    }
+
+    #[test]
+    fn a_host_endpoint_is_published_only_while_the_host_is_exposed() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let mut exports = Exports::new([(HOST.to_owned(), vec![service("ssh", None)])].into());
+        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[[10, 32, 0, 1].into()]), []);
+        assert_eq!(published(mesh.gossip()), [service("ssh", Some(1))]);
+        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[]), []);
+        assert_eq!(published(mesh.gossip())[0].1.endpoints, []);
+    }
+
+    #[test]
+    fn an_edited_export_keeps_its_age_and_an_unknown_one_cannot_be_removed() {
+        let exports = Exports::new([(HOST.to_owned(), vec![service("web", Some(2))])].into());
+        let (key, record) = service("web", Some(3));
+        let edited = exports.with_host_export(key.clone(), Some(ServiceRecord { since_s: 9, ..record }));
+        assert_eq!(edited, Some(vec![service("web", Some(3))]));
+        assert_eq!(exports.with_host_export(key, None), Some(Vec::new()));
+        assert_eq!(exports.with_host_export(service("db", None).0, None), None);
+    }
 
     #[test]
     fn the_quota_drops_empty_services_and_keeps_manual_exports() {
