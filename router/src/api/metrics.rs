@@ -20,6 +20,7 @@ use super::dns_metrics;
 use super::slots::Slots;
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
+use crate::observe::health::sort_causes_first;
 use crate::observe::work::Work;
 
 /// Maximum concurrent connections: a few scrapers and probes, plus manual requests.
@@ -63,7 +64,8 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
         Ok((Status { ready: true, .. }, blocks_rollout)) if !blocks_rollout => {
             (StatusCode::OK, "ready\n").into_response()
         }
-        Ok((status, _)) => {
+        Ok((mut status, _)) => {
+            sort_causes_first(&mut status.reasons);
             let reasons: String = status.reasons.into_iter().map(|reason| reason + "\n").collect();
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready\n{reasons}")).into_response()
         }

@@ -21,6 +21,7 @@ use super::errors::{ApiError, Body, Reply};
 use super::{Services, dns, leases, pods, policy, services, streams, takeover};
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
+use crate::observe::health::sort_causes_first;
 use crate::store::Update;
 
 /// Largest request body: a pod with all the labels that Kubernetes allows.
@@ -89,7 +90,9 @@ fn router(services: Services) -> Router {
 }
 
 async fn status(State(services): State<Services>) -> Reply<Status> {
-    Ok(Json(services.node.status().await?))
+    let mut status = services.node.status().await?;
+    sort_causes_first(&mut status.reasons);
+    Ok(Json(status))
 }
 
 async fn health(State(services): State<Services>) -> Reply<ProbeReport> {

@@ -10,6 +10,7 @@ use super::firewall::{Firewall, Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 use super::round::{CLIENT_PORTS, Check, Stage};
 use crate::datapath::kernel::probe::ProbeLinkError;
+use crate::observe::health::BLOCKED_PORT;
 
 const STAGES: [(Stage, &str, &str); 3] = [
     (Stage::Forward, "forward", "between pods on this node"),
@@ -116,5 +117,5 @@ fn blocked_port(port: u16, firewall: &Firewall) -> Option<String> {
     let ipv6 = super::egress::ipv4_uplink().is_none().then_some(Ipv6Addr::UNSPECIFIED.into());
     let packets = [Ipv4Addr::UNSPECIFIED.into()].into_iter().chain(ipv6).flat_map(both_directions);
     let cause = firewall.certain_cause(&packets.flat_map(hooks).collect::<Vec<_>>())?;
-    Some(format!("the host firewall blocks mesh traffic on UDP port {port}: {cause}"))
+    Some(format!("{BLOCKED_PORT} {port}: {cause}"))
 }

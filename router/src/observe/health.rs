@@ -9,6 +9,14 @@ use super::log::{EventLog, truncated};
 /// Maximum reasons in one event; `meshctl status` shows all.
 const MAX_REASONS: usize = 8;
 
+/// The start of the reason that reports a blocked mesh port.
+pub(crate) const BLOCKED_PORT: &str = "the host firewall blocks mesh traffic on UDP port";
+
+/// Moves a blocked port ahead of the missing links and addresses that it causes.
+pub(crate) fn sort_causes_first(reasons: &mut [String]) {
+    reasons.sort_by_key(|reason| !reason.starts_with(BLOCKED_PORT));
+}
+
 /// A result from one of the checks in [`crate::health`]. It replaces the previous result of its kind.
 pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
@@ -82,6 +90,14 @@ mod tests {
 
     use super::*;
     use crate::testing::kinds;
+
+    #[test]
+    fn a_blocked_port_precedes_its_consequences() {
+        let blocked = format!("{BLOCKED_PORT} 6783");
+        let mut reasons = ["no link", "addresses: no ring", &blocked, "kernel"].map(str::to_owned);
+        sort_causes_first(&mut reasons);
+        assert_eq!(reasons, [blocked.as_str(), "no link", "addresses: no ring", "kernel"]);
+    }
 
     #[test]
     fn a_reason_whose_numbers_change_is_recorded_once() {
