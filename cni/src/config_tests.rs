@@ -9,7 +9,7 @@ fn parse(input: &str) -> Config {
 }
 
 #[test]
-fn the_least_configuration_gets_defaults() {
+fn a_minimal_configuration_gets_defaults() {
     let config = parse(r#"{"cniVersion":"1.0.0","name":"mesh","type":"mesh-cni"}"#);
     assert_eq!(config.socket, PathBuf::from(DEFAULT_SOCKET));
     assert_eq!((config.mtu(), config.masquerade(), config.mode), (None, true, Mode::Link));
@@ -17,7 +17,7 @@ fn the_least_configuration_gets_defaults() {
 }
 
 #[test]
-fn every_key_is_read_and_foreign_ones_are_left_alone() {
+fn known_keys_are_read_and_unknown_keys_are_ignored() {
     let config = parse(
         r#"{"cniVersion":"0.4.0","name":"mesh","type":"mesh-cni","socket":"/s","mtu":1400,"ipMasq":false,
             "runtimeConfig":{"portMappings":[]},"capabilities":{"x":true},"dns":{"domain":"x"},"ipam":{},
@@ -39,7 +39,7 @@ fn null_is_treated_as_absent() {
 }
 
 #[test]
-fn under_another_plugin_the_keys_of_our_own_are_those_of_the_ipam_section() {
+fn delegated_ipam_reads_the_ipam_section() {
     let config = parse(
         r#"{"cniVersion":"1.0.0","name":"other","type":"bridge","mtu":"its own","ipMasq":7,"routes":{},"socket":"/top",
             "ipam":{"type":"mesh-cni","routes":[]}}"#,
@@ -53,7 +53,7 @@ fn under_another_plugin_the_keys_of_our_own_are_those_of_the_ipam_section() {
 }
 
 #[test]
-fn wrong_input_gets_the_code_that_the_specification_gives_it() {
+fn invalid_input_gets_the_specified_error_code() {
     let deep = "[".repeat(100_000);
     let wrong = [
         ("", Code::Decode),

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_environment_is_read() {
+    fn a_complete_environment_is_parsed() {
         let attachment = read(&[]).unwrap();
         assert_eq!((attachment.container.as_str(), attachment.interface.as_str()), ("0abc", "eth0"));
         assert_eq!(attachment.netns, Some(PathBuf::from("/proc/1/ns/net")));

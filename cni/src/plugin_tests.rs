@@ -23,7 +23,7 @@ fn invoke(command: &str, config: &str, changes: &[(&str, &str)]) -> (Value, bool
 const CONFIG: &str = r#"{"cniVersion":"0.4.0","name":"mesh","type":"mesh-cni","socket":"/nonexistent/meshd.sock"}"#;
 
 #[test]
-fn version_is_answered_without_a_daemon_and_whatever_the_input() {
+fn version_needs_no_daemon_and_ignores_its_input() {
     for (input, spoken) in
         [(r#"{"cniVersion":"0.4.0"}"#, "0.4.0"), (r#"{"cniVersion":"9.0.0"}"#, "1.1.0"), ("", "1.1.0")]
     {
@@ -45,7 +45,7 @@ fn an_absent_daemon_asks_the_runtime_to_try_again_later() {
 }
 
 #[test]
-fn a_namespace_that_is_not_there_is_the_runtimes_mistake() {
+fn a_missing_namespace_is_a_caller_error() {
     let (answer, failed) = invoke("ADD", CONFIG, &[]);
     assert!(failed);
     assert_eq!(answer["code"], 4);
@@ -54,7 +54,7 @@ fn a_namespace_that_is_not_there_is_the_runtimes_mistake() {
 }
 
 #[test]
-fn commands_that_are_not_offered_are_refused() {
+fn unsupported_commands_are_rejected() {
     for command in ["UPDATE", "add", ""] {
         let (answer, failed) = invoke(command, CONFIG, &[]);
         assert!(failed);
@@ -63,7 +63,7 @@ fn commands_that_are_not_offered_are_refused() {
 }
 
 #[test]
-fn check_needs_a_version_that_has_it_and_a_previous_result() {
+fn check_requires_a_supporting_version_and_a_previous_result() {
     let (answer, _) = invoke("CHECK", CONFIG, &[]);
     assert_eq!(answer["code"], 7);
     let (answer, _) = invoke("CHECK", &CONFIG.replace("0.4.0", "0.3.1"), &[]);
@@ -71,7 +71,7 @@ fn check_needs_a_version_that_has_it_and_a_previous_result() {
 }
 
 #[test]
-fn gc_and_status_need_a_version_that_has_them_and_a_daemon() {
+fn gc_and_status_require_a_supporting_version_and_a_daemon() {
     for (command, code) in [("GC", 11), ("STATUS", 50)] {
         let (answer, failed) = invoke(command, &CONFIG.replace("0.4.0", "1.0.0"), &[]);
         assert_eq!((answer["code"].as_u64(), failed), (Some(1), true), "{command}");
@@ -148,7 +148,7 @@ fn a_container_is_added_checked_and_deleted() {
 }
 
 #[test]
-fn without_the_daemon_add_and_del_ask_to_be_tried_again() {
+fn add_and_del_are_retryable_without_the_daemon() {
     let mut scene = Scene::new("cni-down");
     let (_, failed) = invoke_in(&scene, "ADD", "1.0.0", None);
     assert!(!failed);
@@ -162,7 +162,7 @@ fn without_the_daemon_add_and_del_ask_to_be_tried_again() {
 }
 
 #[test]
-fn a_daemon_that_is_not_ready_asks_to_be_tried_again() {
+fn an_unready_daemon_causes_a_retryable_error() {
     let scene = Scene::new("cni-busy");
     *scene.daemon.refuse.lock().unwrap() = Some("/v1/pods");
     let (answer, failed) = invoke_in(&scene, "ADD", "1.0.0", None);
@@ -195,7 +195,7 @@ fn check_compares_the_previous_result_with_the_link() {
 }
 
 #[test]
-fn a_result_of_a_chain_holds_all_of_it_and_check_finds_our_part() {
+fn a_chained_result_is_complete_and_passes_check() {
     let scene = Scene::new("cni-chain");
     let earlier = json!({
         "cniVersion": "1.0.0", "interfaces": [{ "name": "net9", "sandbox": scene.netns() }],
@@ -208,7 +208,7 @@ fn a_result_of_a_chain_holds_all_of_it_and_check_finds_our_part() {
 }
 
 #[test]
-fn gc_frees_what_the_runtime_does_not_know_and_nothing_of_others() {
+fn gc_frees_only_stale_leases_of_its_network() {
     let scene = Scene::new("cni-gc");
     let (result, failed) = invoke_in(&scene, "ADD", "1.1.0", None);
     assert!(!failed, "{result}");
@@ -237,7 +237,7 @@ fn gc_frees_what_the_runtime_does_not_know_and_nothing_of_others() {
 }
 
 #[test]
-fn status_tells_whether_add_could_be_served() {
+fn status_reports_readiness_for_add() {
     let scene = Scene::new("cni-status");
     let status = || invoke_with(&scene, "STATUS", "1.1.0", &json!({}));
     assert_eq!(status(), (Value::Null, false));
@@ -253,7 +253,7 @@ fn status_tells_whether_add_could_be_served() {
 }
 
 #[test]
-fn under_another_plugin_addresses_are_leased_and_no_link_is_made() {
+fn delegated_ipam_leases_addresses_without_creating_a_link() {
     let scene = Scene::new("cni-ipam");
     let keys = |more: Value| {
         let mut keys =

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_come_from_configuration_and_args_and_go_by_the_links_gateway() {
+    fn routes_from_configuration_and_args_use_the_link_gateway() {
         let both =
             r#","routes":[{"dst":"192.0.2.7/24"}],"args":{"cni":{"routes":[{"dst":"2001:db8::/32","gw":null}]}}"#;
         assert_eq!(routes(&config(both)).unwrap(), ["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()]);

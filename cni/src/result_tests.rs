@@ -65,7 +65,7 @@ fn version_1_names_no_families() {
 }
 
 #[test]
-fn version_1_1_tells_the_mtu() {
+fn version_1_1_reports_the_mtu() {
     let result = add("1.1.0", &json!({}));
     assert_eq!((&result["interfaces"][0]["mtu"], &result["interfaces"][1]["mtu"]), (&json!(1400), &json!(1400)));
 }
@@ -83,7 +83,7 @@ fn versions_before_1_name_the_family_of_each_address() {
 }
 
 #[test]
-fn what_the_chain_made_before_is_kept_and_indexes_stay_right() {
+fn the_previous_result_is_kept_with_valid_indexes() {
     let previous = json!({ "dns": { "domain": "late" }, "prevResult": {
         "cniVersion": "1.1.0",
         "interfaces": [{ "name": "net0", "mac": "aa", "mtu": 9000, "socketPath": "/x", "sandbox": "" }],
@@ -109,7 +109,7 @@ fn lists_may_be_null_and_the_configured_resolver_is_the_default() {
 }
 
 #[test]
-fn a_previous_result_that_is_none_is_refused() {
+fn an_invalid_previous_result_is_rejected() {
     for (previous, code) in [
         (json!({ "interfaces": 7 }), Code::Decode),
         (json!({ "ips": [{ "address": "everywhere" }] }), Code::Decode),
@@ -122,7 +122,7 @@ fn a_previous_result_that_is_none_is_refused() {
 }
 
 #[test]
-fn addresses_alone_come_without_interfaces() {
+fn an_ipam_result_has_no_interfaces() {
     let leased = LeasedAddress { net: "10.32.0.5/12".parse().unwrap(), gateway: "10.32.0.1".parse().unwrap() };
     let routes = ["0.0.0.0/0".parse().unwrap(), "::/0".parse().unwrap()];
     for (version, family) in [("0.4.0", json!({ "version": "4" })), ("1.1.0", json!({}))] {
@@ -136,7 +136,7 @@ fn addresses_alone_come_without_interfaces() {
 }
 
 #[test]
-fn a_result_says_what_to_expect_of_the_link() {
+fn a_result_determines_the_expected_link_state() {
     let of = |result: Value| CniResult::previous(&config("1.1.0", &json!({ "prevResult": result }))).unwrap().unwrap();
     let expected = Expected {
         pod_mac: Some(attachment().pod_mac),
@@ -161,6 +161,6 @@ fn a_result_says_what_to_expect_of_the_link() {
 }
 
 #[test]
-fn only_versions_that_are_carried_out_whole_are_offered() {
+fn only_fully_implemented_versions_are_advertised() {
     assert_eq!(versions("1.0.0"), r#"{"cniVersion":"1.0.0","supportedVersions":["0.3.1","0.4.0","1.0.0","1.1.0"]}"#);
 }

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_the_same_however_it_is_written() {
+    fn names_are_normalized() {
         let name = WireName::parse("Web.Mesh.local.").unwrap();
         assert_eq!(name.as_bytes(), b"\x03web\x04mesh\x05local\0");
         assert_eq!((name.to_string().as_str(), &name), ("web.mesh.local", &wire_of(&name.to_name())));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_lies_in_a_zone_by_whole_labels() {
+    fn zone_matching_respects_label_boundaries() {
         let zone = WireName::parse("local").unwrap();
         let within = |name: &str| {
             let name = WireName::parse(name).unwrap();

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_read_as_it_was_meant_and_kept_as_it_was_written() {
+    fn a_question_is_normalized_and_its_raw_form_is_kept() {
         let mut sent = message("Web.Mesh.LOCAL.", RecordType::AAAA);
         let mut edns = OtherEdns::new();
         edns.set_max_payload(4096).set_dnssec_ok(true);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn later_extensions_are_refused_by_the_version_that_is_known() {
+    fn a_newer_edns_version_gets_badvers() {
         let mut sent = message("a.", RecordType::A);
         sent.set_edns(OtherEdns::new().set_version(1).clone());
         let bytes = sent.to_vec().unwrap();

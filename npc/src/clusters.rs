@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_of_both_clusters_are_asked() {
+    fn policies_of_both_clusters_are_evaluated() {
         let ask = ["east/shop/web", "shop/db"];
         assert_eq!(asked(&from("east", "web"), r#""ingress": []"#, ask).verdict, "allow");
         assert_eq!(asked(&from("east", "other"), r#""ingress": []"#, ask).verdict, "deny");

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_a_port_of_tcp_unless_it_says_otherwise() {
+    fn a_queried_port_defaults_to_tcp() {
         assert_eq!(service("80"), Ok((Protocol::Tcp, 80)));
         assert_eq!(service("53/UDP"), Ok((Protocol::Udp, 53)));
         for wrong in ["0", "80/icmp", "web", "70000", ""] {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_of_another_cluster_is_named_with_it() {
+    fn a_remote_pod_name_includes_its_cluster() {
         let query = PolicyQuery::parse("b/shop/web", "a/shop/db", "80").unwrap().within("a");
         assert_eq!([query.from.to_string(), query.to.to_string()], ["b/shop/web", "shop/db"]);
         for wrong in ["web", "a/b/c/d", "a b/c"] {

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_demanded_has_to_hold() {
+    fn all_selector_requirements_must_match() {
         let written = json!({ "matchLabels": { "app": "web" }, "matchExpressions": [
             { "key": "tier", "operator": "NotIn", "values": ["old"] }, { "key": "x", "operator": "DoesNotExist" },
         ] });
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_is_not_known_decides_nothing() {
+    fn an_unknown_label_is_inconclusive() {
         let written = json!({ "matchLabels": { "app": "web" }, "matchExpressions": [
             { "key": "tier", "operator": "NotIn", "values": ["old"] },
         ] });

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_without_a_name_is_called_by_its_sandbox() {
+    fn an_unnamed_pod_uses_its_sandbox_id() {
         let named = |namespace: &str, name: &str| {
             let pod = PodIdentity { namespace: namespace.to_owned(), name: name.to_owned(), labels: BTreeMap::new() };
             PodName::told(&pod, "0abc").to_string()

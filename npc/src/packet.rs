@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_and_service_are_read_in_both_families() {
+    fn addresses_and_port_are_parsed_in_both_families() {
         let mut packet =
             vec![0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 32, 0, 2, 10, 32, 0, 3, 0x9c, 0x40, 0, 80];
         let expected =
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_shorter_is_nothing() {
+    fn truncated_packets_are_rejected() {
         for length in 0..20 {
             assert_eq!(connection(&[0x45; 20][..length]), None);
             assert_eq!(connection(&vec![0x60; length]), None);

@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_that_are_cut_are_read_back_from_a_listing() {
+    fn blocked_connections_are_parsed_from_a_listing() {
         let [there, back] = cut_elements([10, 32, 0, 2].into(), [10, 32, 0, 3].into(), 6, (40000, 80));
         let script = cut([(there.as_str(), 9), (back.as_str(), 9)]);
         assert_eq!(script.matches(" timeout 9s").count(), 2);

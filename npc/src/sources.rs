@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_pod_has_the_addresses_of_its_own_node_alone() {
+    fn a_listed_pod_takes_addresses_only_from_its_node() {
         let node = |called: &str, address: [u8; 4]| MeshNode {
             name: called.to_owned(),
             pods: [(name("web"), pod("attached", address))].into(),
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_remembered_of_the_same_pod_alone() {
+    fn cached_labels_apply_only_to_the_same_pod() {
         let mut sources = Sources::default();
         sources.asked.pods.insert("app".to_owned());
         sources.put_mesh_nodes(abroad("web", [("app".to_owned(), Some("web".to_owned()))].into()));

@@ -122,7 +122,7 @@ fn reach<const N: usize>(sources: &Sources, from: [[u8; 4]; N]) -> [bool; N] {
 }
 
 #[test]
-fn a_rule_that_accepts_and_names_no_cluster_is_about_its_own_alone() {
+fn an_accept_rule_defaults_to_the_local_cluster() {
     let mut sources = mesh();
     assert_eq!(reach(&sources, [OWN_WEB, WEB, PROBE]), [true; 3], "without policies");
     for from in [json!({ "namespaceSelector": {} }), json!({ "podSelector": {} })] {
@@ -183,7 +183,7 @@ fn remote_labels_are_requested_and_fail_closed_until_received() {
 }
 
 #[test]
-fn a_rule_that_denies_or_passes_on_closes_whom_it_may_be_about() {
+fn deny_and_pass_rules_fail_closed_on_possible_matches() {
     for action in ["Deny", "Pass"] {
         let mut sources = mesh();
         let bad = json!({ "pods": {
@@ -198,7 +198,7 @@ fn a_rule_that_denies_or_passes_on_closes_whom_it_may_be_about() {
 }
 
 #[test]
-fn a_rule_that_does_not_accept_is_about_every_cluster_unless_it_names_some() {
+fn deny_and_pass_rules_default_to_all_clusters() {
     let mut sources = mesh();
     let own = json!({ "namespaces": { "matchLabels": { "meshwork/cluster": "a" } } });
     for (from, reached) in [(json!({ "namespaces": {} }), [false; 3]), (own, [false, true, true])] {
@@ -220,7 +220,7 @@ fn a_rule_that_does_not_accept_is_about_every_cluster_unless_it_names_some() {
 }
 
 #[test]
-fn ports_of_pods_elsewhere_have_no_names() {
+fn remote_pods_have_no_named_ports() {
     let mut sources = mesh();
     let to = json!([{ "pods": {
         "namespaceSelector": { "matchLabels": { "meshwork/cluster": "b" } }, "podSelector": {},

@@ -52,7 +52,7 @@ mod tests {
     const PIECE: Duration = Duration::from_millis(10);
 
     #[test]
-    fn a_few_changes_are_acted_upon_at_once_and_many_share_a_hundredth_of_a_core() {
+    fn small_bursts_run_at_once_and_floods_use_one_percent_of_a_core() {
         let start = Instant::now();
         let (mut now, mut throttle) = (start, Throttle::new(start));
         let (mut pieces, mut at_once) = (0, 0);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_rests_for_long() {
+    fn the_delay_is_capped() {
         let now = Instant::now();
         let mut throttle = Throttle::new(now);
         throttle.charge(now, now + Duration::from_secs(3));

@@ -159,7 +159,7 @@ async fn both_ends_keep_the_same_of_two_links_dialled_from_one_side() {
 }
 
 #[tokio::test]
-async fn changed_secrets_disown_links_of_the_old_ones() {
+async fn replacing_a_secret_invalidates_its_links() {
     let (mut one, other) = (Side::new(1, 1), Side::new(2, 1));
     one.dial(&other);
     let link = one.link().await;
@@ -194,7 +194,7 @@ async fn end_of_link_to_a_killed_side(killed_dials: bool) -> (String, Duration) 
 }
 
 #[tokio::test]
-async fn a_node_that_was_killed_and_started_anew_ends_the_links_of_its_former_self_at_once() {
+async fn a_restarted_node_resets_its_stale_links_at_once() {
     for killed_dials in [false, true] {
         let (reason, took) = end_of_link_to_a_killed_side(killed_dials).await;
         assert_eq!(reason, "the peer restarted");
@@ -203,7 +203,7 @@ async fn a_node_that_was_killed_and_started_anew_ends_the_links_of_its_former_se
 }
 
 #[tokio::test]
-async fn of_two_processes_of_one_identity_the_later_one_learns_that_it_has_to_end() {
+async fn the_newer_duplicate_identity_must_exit() {
     let begun = Run::begin(Incarnation(1));
     let earlier = Run { started: begun.started - Duration::from_secs(1), number: begun.number ^ 1, ..begun };
     for later_dials in [true, false] {

@@ -114,7 +114,7 @@ fn eventually(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn ip_and_nft_see_what_the_mesh_asked_for() {
+fn ip_and_nft_show_the_desired_state() {
     let sandbox = Sandbox::new("asked");
     sandbox.run(|| {
         let (_tun, driver) = set_up();
@@ -162,7 +162,7 @@ fn a_recovered_path_mtu_reaches_the_kernel() {
 
 /// Our own transaction fills the kernel's notification queue, which must not trigger another.
 #[test]
-fn a_node_full_of_pods_leaves_its_firewall_alone() {
+fn attaching_many_pods_does_not_change_the_firewall() {
     let sandbox = Sandbox::new("full");
     sandbox.run(|| {
         let (_tun, driver) = set_up();
@@ -190,7 +190,7 @@ fn a_node_full_of_pods_leaves_its_firewall_alone() {
 }
 
 #[test]
-fn pods_that_come_and_go_together_do_not_disturb_each_other() {
+fn concurrent_attach_and_detach_do_not_interfere() {
     let sandbox = Sandbox::new("crowd");
     sandbox.run(|| {
         let (_tun, driver) = set_up();
@@ -292,7 +292,7 @@ fn routes(sandbox: &Sandbox) -> String {
 }
 
 #[test]
-fn purge_leaves_nothing_of_ours_and_everything_of_others() {
+fn purge_removes_exactly_our_objects() {
     let sandbox = Sandbox::new("purge");
     sandbox.run(|| {
         sandbox.see("ip", &["link", "add", "other0", "type", "veth", "peer", "name", "other1"]);

@@ -131,7 +131,7 @@ fn a_refused_request_is_undone_and_reported_first() {
 }
 
 #[test]
-fn what_cannot_be_undone_is_named_behind_the_first_error() {
+fn rollback_failures_follow_the_original_error() {
     let scene = Scene::new("undo");
     *scene.daemon.refuse.lock().unwrap() = Some("/v1/pods/release");
     let (client, request) = (client(&scene), request(&scene));
@@ -153,7 +153,7 @@ fn a_failed_repetition_keeps_the_link_and_the_lease() {
 }
 
 #[test]
-fn a_link_of_someone_else_is_left_alone() {
+fn an_unrelated_link_is_not_modified() {
     let scene = Scene::new("taken");
     let pod = NetNs::open(scene.netns()).unwrap();
     Netlink::connect_in(&pod).unwrap().create_veth(&Veth::new("eth0", "other")).unwrap();
@@ -269,7 +269,7 @@ fn without_the_daemon_detach_removes_the_link_and_fails() {
 }
 
 #[test]
-fn check_tells_whole_broken_and_unknown_links_apart() {
+fn check_distinguishes_intact_broken_and_unknown_links() {
     let scene = Scene::new("check");
     assert!(!check_in(&scene).unwrap());
     attach_in(&scene).unwrap();

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_read_as_they_are_written_and_gathered_by_domain() {
+    fn servers_are_parsed_and_grouped_by_domain() {
         let given = ["192.0.2.1", "corp.example=192.0.2.2:5353", "[2001:db8::1]:54", "9.9.9.9#dns.quad9.net"];
         let upstreams = Upstream::parse_all(&given.map(str::to_owned)).unwrap();
         let told = |upstream: &Upstream| upstream.servers.iter().map(ToString::to_string).collect::<Vec<_>>();

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_is_its_endpoints() {
+    fn a_headless_service_resolves_to_its_endpoints() {
         let mut zone = zone();
         assert_eq!(ask(&zone, "db.shop.svc", RecordType::A), Ok(vec!["10.32.0.5".into(), "10.32.0.6".into()]));
         assert_eq!(ask(&zone, "db-0.db.shop.svc", RecordType::A), Ok(vec!["10.32.0.5".into()]));
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_denied_before_everything_was_listed() {
+    fn nxdomain_waits_for_the_initial_sync() {
         let zone = ClusterZone::new(WireName::parse("cluster.local").unwrap());
         assert_eq!(ask(&zone, "web.shop.svc", RecordType::A), Err(ResponseCode::ServFail));
     }

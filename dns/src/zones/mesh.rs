@@ -426,7 +426,7 @@ mod tests {
     const NONE: Result<Vec<String>, ResponseCode> = Err(ResponseCode::NXDomain);
 
     #[test]
-    fn pods_and_nodes_have_names_as_long_as_their_node_says_so() {
+    fn pod_and_node_names_resolve_while_they_are_published() {
         let mut zone = zone();
         let pods = vec![pod("web", "", 2), pod("db", "shop", 3)];
         let contribution = MemberRecords { nickname: "h1".into(), addresses: vec![address(1)], pods, names: vec![] };
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_a_node_ends_when_the_node_has_another_address() {
+    fn a_node_record_is_removed_when_its_address_changes() {
         let mut zone = zone();
         let names = vec![given("gw", NameData::Address(address(1)), Some(NameOwner::Node(THERE)))];
         zone.put(HERE, Some(MemberRecords { names, ..MemberRecords::default() }));
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_services_and_texts_are_what_they_were_given_as() {
+    fn static_cname_srv_and_txt_records_resolve() {
         let mut zone = zone();
         let service = NameData::Service { priority: 1, weight: 2, port: 443, target: "web.mesh.local".into() };
         let names = vec![

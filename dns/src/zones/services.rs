@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_leads_to_its_endpoints() {
+    fn a_headless_export_resolves_to_its_endpoints() {
         let book = book();
         let found = |name: &str| ask(&book, name, RecordType::A).unwrap();
         assert_eq!(found("db.shop.svc.clusterset.local"), ["10.32.0.1", "10.32.0.2"]);

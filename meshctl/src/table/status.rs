@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unhealthy_node_says_why() {
+    fn an_unhealthy_node_lists_its_reasons() {
         let mut response = samples::status();
         response.healthy = false;
         response.ready = false;

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_with_mistakes_are_named_and_others_count() {
+    fn invalid_files_are_reported_and_valid_ones_are_loaded() {
         let directory = tempfile::tempdir().unwrap();
         let policy =
             "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: { name: closed, namespace: shop }\n";
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_changed_is_read_once_it_rests() {
+    fn file_changes_are_debounced() {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut reader) = (directory.path(), Reader::default());
         assert_eq!([look(&mut reader, path), look(&mut reader, path)], [Some((0, 0)), None], "nothing is told, too");

@@ -54,7 +54,7 @@ fn in_any_order(listing: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn one_change_after_the_other_leads_to_what_a_ruleset_from_scratch_is() {
+fn incremental_updates_match_a_full_rebuild() {
     let (changed, anew) = (Host::new("mwt-npc-changed"), Host::new("mwt-npc-anew"));
     let mut installed = Ruleset::default();
     changed.apply(&whole(&installed));

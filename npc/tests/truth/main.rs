@@ -107,7 +107,7 @@ fn judge(situations: impl Iterator<Item = (String, Vec<Value>)>) {
 }
 
 #[test]
-fn every_case_is_judged_as_the_specification_has_it() {
+fn every_case_matches_the_specification() {
     let is_ours = |name: &str| name.starts_with("open: ") && OUR_OWN.iter().any(|own| name.ends_with(own));
     let (ours, common): (Vec<_>, Vec<_>) = cases().into_iter().partition(|case| is_ours(&case.name));
     assert_eq!(ours.len(), OUR_OWN.len());
@@ -115,7 +115,7 @@ fn every_case_is_judged_as_the_specification_has_it() {
 }
 
 #[test]
-fn random_policies_are_judged_as_the_specification_has_it() {
+fn random_policies_match_the_specification() {
     let count = std::env::var("MESHWORK_SCHEDULES").ok().and_then(|count| count.parse().ok()).unwrap_or(RANDOM);
     judge(generator(count).map(|(name, mut next)| (name, random_policies(&mut next))));
 }

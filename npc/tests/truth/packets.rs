@@ -229,7 +229,7 @@ impl Cluster {
 }
 
 #[test]
-fn packets_pass_as_the_specification_has_it() {
+fn packet_verdicts_match_the_specification() {
     let mut cluster = Cluster::new();
     let is_ours = |name: &str| name.starts_with("open: ") && OUR_OWN.iter().any(|own| name.ends_with(own));
     let step = if std::env::var_os("MESHWORK_SCHEDULES").is_some() { 1 } else { STEP };

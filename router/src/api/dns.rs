@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_of_the_mesh_with_its_domain_or_without() {
+    fn the_mesh_domain_is_optional_in_names() {
         let domain = WireName::parse("mesh.local").expect("a name");
         let read = |name| relative(name, &domain).ok();
         assert_eq!((read("Web").as_deref(), read("db.shop.mesh.local.").as_deref()), (Some("web"), Some("db.shop")));

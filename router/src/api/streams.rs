@@ -172,7 +172,7 @@ mod tests {
     use crate::observe::events::Feed;
 
     #[test]
-    fn a_query_watches_unless_it_says_no() {
+    fn the_watch_parameter_is_true_unless_negated() {
         for query in ["watch", "watch=", "watch=true", "watch=1", "a=b&watch"] {
             assert!(watches(Some(query)), "{query}");
         }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_begins_with_what_is_there_and_ends_with_the_node() {
+    async fn a_stream_starts_with_a_snapshot_and_ends_on_shutdown() {
         let feed = Feed::new(9);
         let watcher = feed.watch_new();
         (0..3).for_each(|_| feed.push(|number| number));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_bounded_and_a_slot_comes_back() {
+    fn watchers_are_limited_and_slots_are_reused() {
         let slots = Slots::default();
         let mut taken: Vec<_> = (0..MAX_READERS).map(|_| slots.take().unwrap_or_else(|_| panic!("a slot"))).collect();
         assert!(slots.take().is_err());

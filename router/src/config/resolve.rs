@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_may_leave_the_port_out() {
+    fn the_metrics_port_is_optional() {
         let listen = |text| resolve(&["--metrics-listen", text]).expect("valid").metrics_listen.to_string();
         assert_eq!(
             [listen("192.0.2.1:99"), listen("192.0.2.1"), listen("2001:db8::1")],

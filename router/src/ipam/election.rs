@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_may_hold_more_than_is_asked_for() {
+    fn an_entry_may_have_extra_fields() {
         let text = r#"{"node":"n","seed":"02020202020202020202020202020202","range":"10.0.0.0/8","ring":"01010101010101010101010101010101"}"#;
         let entry: Entry = serde_json::from_str(text).expect("an entry");
         assert_eq!((entry.ring, entry.seed), (PeerId([1; 16]), PeerId([2; 16])));

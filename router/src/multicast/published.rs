@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn where_there_is_no_room_for_all_groups_each_pod_gets_as_many() {
+    fn the_group_quota_is_shared_equally_between_pods() {
         let mut wanted = BTreeMap::<IpAddr, BTreeMap<u32, Interest>>::new();
         let mut join = |link: u32, group: u32, interest: Interest| {
             wanted.entry(IpAddr::from(group.to_be_bytes())).or_default().insert(link, interest);

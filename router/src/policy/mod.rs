@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_operator_has_the_last_word() {
+    async fn the_configured_mode_takes_precedence() {
         assert!(hasty(Some(PolicyWait::None), true).before_first_packet("mw1").await.is_ok());
         assert!(hasty(Some(PolicyWait::Open), false).before_first_packet("mw1").await.is_ok());
         assert!(hasty(Some(PolicyWait::Closed), false).before_first_packet("mw1").await.is_err());

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_these_on_every_node_of_every_build() {
+    fn virtual_addresses_are_stable_across_nodes_and_builds() {
         let mut plan = Plan::default();
         let [all, there] = [None, Some("b")].map(|cluster| plan.take(&key("web"), cluster).map(|one| one.to_string()));
         assert_eq!(

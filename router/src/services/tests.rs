@@ -57,7 +57,7 @@ fn backends_are_ordered_local_then_nearest_then_unreachable() {
 }
 
 #[test]
-fn a_port_that_the_own_cluster_does_not_serve_is_sought_in_others() {
+fn a_port_without_local_backends_falls_back_to_remote_clusters() {
     let here = provider(1, "a", NEAR, record(2, vec![port("", 443)], &[(1, &[8443])]));
     let there = provider(2, "b", FAR, record(1, vec![port("", 80), port("", 443)], &[(2, &[8080, 8443])]));
     assert_eq!(sent_to(&[here, there]), [(2, 8080)]);
@@ -94,7 +94,7 @@ fn an_older_remote_export_does_not_override_a_local_one() {
 }
 
 #[test]
-fn older_services_from_elsewhere_push_out_none_of_the_own_cluster() {
+fn older_remote_services_do_not_evict_local_ones() {
     let empty = || record(0, Vec::new(), &[]);
     let flood = (0..MAX_SERVICES).map(|number| (key(&format!("a{number}")), empty())).collect();
     let flood = Provider { services: flood, ..provider(2, "b", NEAR, empty()) };
@@ -129,7 +129,7 @@ fn one_member_gets_only_its_share_of_nat_entries() {
 }
 
 #[test]
-fn an_endpoint_that_goes_takes_no_other_with_it() {
+fn removing_an_endpoint_keeps_the_other_backends() {
     let served: &[u16] = &[80];
     let all: Vec<(u8, &[u16])> = (1..=40).map(|last| (last, served)).collect();
     let chosen = |endpoints: &[(u8, &[u16])]| -> BTreeSet<_> {
@@ -146,7 +146,7 @@ fn an_endpoint_that_goes_takes_no_other_with_it() {
 }
 
 #[test]
-fn a_cluster_that_is_asked_for_is_the_only_one_that_answers() {
+fn a_per_cluster_address_uses_only_that_cluster() {
     let web = |last| record(1, vec![port("", 80)], &[(last, &[8080])]);
     let directory = Directory::new("a", &[provider(1, "a", NEAR, web(1)), provider(2, "b", FAR, web(2))]);
     let service = &directory.services[&key("web")];
@@ -160,7 +160,7 @@ fn a_cluster_that_is_asked_for_is_the_only_one_that_answers() {
 }
 
 #[test]
-fn a_headless_service_has_no_address_and_all_endpoints_that_are_reached() {
+fn a_headless_service_has_no_vip_and_uses_all_reachable_endpoints() {
     let headless = |last| ServiceRecord { is_headless: true, ..record(1, vec![port("", 80)], &[(last, &[80])]) };
     let providers = [
         provider(1, "a", NEAR, headless(1)),

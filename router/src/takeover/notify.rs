@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_service_manager_learns_which_process_runs_at_either_kind_of_address() {
+    fn the_main_pid_is_sent_to_path_and_abstract_sockets() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("notify");
         let name = format!("meshwork-notify-{}", process::id());

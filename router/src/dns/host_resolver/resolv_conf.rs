@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_keeps_its_mode_and_is_written_only_where_it_has_to_be() {
+    fn a_file_keeps_its_mode_and_is_written_only_on_change() {
         let folder = tempfile::tempdir().unwrap();
         let [file, kubelet] = ["resolv.conf", "kubelet"].map(|name| folder.path().join(name));
         fs::write(&file, PLAIN).unwrap();

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_revision_is_a_disk_that_was_replaced() {
+    fn a_different_revision_indicates_a_replaced_disk() {
         let machine = Machine::new();
         machine.run(BOOT).leave(LAST);
         let older = Revision { sequence: LAST.sequence - 1, ..LAST };

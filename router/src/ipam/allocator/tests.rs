@@ -42,7 +42,7 @@ async fn end(allocator: Allocator, mut events: mpsc::UnboundedReceiver<AddressEv
 }
 
 #[tokio::test]
-async fn the_allocator_remembers_targets_over_restarts_and_forgets_them() {
+async fn saved_targets_survive_restarts_until_deleted() {
     let directory = tempfile::tempdir().expect("a directory");
     let (allocator, events) = start(directory.path());
     for target in ["b:6783", "a:6783", "b:6783"] {
@@ -57,7 +57,7 @@ async fn the_allocator_remembers_targets_over_restarts_and_forgets_them() {
 }
 
 #[tokio::test]
-async fn a_node_without_an_address_does_not_keep_its_process_alive_once_another_took_its_place() {
+async fn a_replaced_node_without_an_address_can_exit() {
     let directory = tempfile::tempdir().expect("a directory");
     let (allocator, mut events) = start(directory.path());
     allocator.lend().await.expect("lent").give_up();
@@ -67,7 +67,7 @@ async fn a_node_without_an_address_does_not_keep_its_process_alive_once_another_
 }
 
 #[test]
-fn of_a_lease_in_quarantine_only_the_address_is_used_that_is_still_ours() {
+fn a_quarantined_lease_uses_only_locally_owned_addresses() {
     let directory = tempfile::tempdir().expect("a directory");
     let state = NodeState::open(directory.path(), &mut crate::random::fill).expect("a state directory");
     let (allocator, _events) = start_with(directory.path(), state, false, Box::new(|| Duration::ZERO));
@@ -104,7 +104,7 @@ fn owner(directory: &Path) -> NodeState {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_asked_for_right_after_a_long_sleep_waits_until_peers_were_asked() {
+async fn a_lease_request_after_a_long_suspend_waits_for_recovery() {
     let directory = tempfile::tempdir().expect("a directory");
     let seconds = Arc::new(AtomicU64::new(0));
     let clock = Arc::clone(&seconds);

@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_entries_are_kept_and_numbers_go_on() {
+    fn eviction_preserves_sequence_numbers() {
         let history = of(7, 3);
         assert!(history.kept().eq(&[40, 50, 60]));
         assert_eq!((history.first(), history.next()), (4, 7));
     }
 
     #[test]
-    fn a_history_goes_on_from_another() {
+    fn a_history_resumes_from_its_predecessor() {
         let former = of(7, 3);
         let mut history = History::after(3, former.kept().copied().collect(), former.next());
         history.push(|number| number * 10);

@@ -102,7 +102,7 @@ mod tests {
     use crate::testing::{lease, view};
 
     #[test]
-    fn links_routes_and_leases_have_to_fit() {
+    fn links_routes_and_leases_must_be_consistent() {
         let [well, unlinked, unrouted, gone] =
             [("well", 1), ("unlinked", 2), ("unrouted", 3), ("gone", 4)].map(|(name, last)| lease(name, last));
         let apart = Lease { origin: Origin { address_only: true, ..Origin::default() }, ..lease("apart", 5) };

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_has_one_holder_where_it_belongs() {
+    fn duplicate_and_misplaced_addresses_are_reported() {
         let well = [(0, [10, 32, 0, 1], "the node itself"), (0, [10, 32, 0, 2], "pod a"), (1, [10, 40, 0, 1], "pod b")];
         assert_eq!(findings(&known(&well)), []);
         let owner = |address: &str| known(&well).owner(address.parse().expect("an address"));

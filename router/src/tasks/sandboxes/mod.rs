@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_leads_to_a_namespace_or_to_nothing() {
+    fn only_namespace_paths_resolve() {
         assert!(matches!(find("/proc/self/ns/net"), Found::Namespace(_)));
         for path in ["/nonexistent", "/etc/passwd", "", "/etc/passwd/x"] {
             let found = find(path);

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hasty_judge_has_the_same_doubts_and_looks_twice() {
+    fn manual_reclaim_uses_the_same_criteria_with_two_scans() {
         let mut orphans = OrphanDetector::manual(Some(BOOT));
         for lease in [lease("living"), lease("gone")] {
             let gone = lease.name.sandbox == "gone";
@@ -184,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_was_never_seen_is_judged_by_path_and_link_alone() {
+    fn an_unrecorded_namespace_is_checked_by_path_and_link() {
         assert_eq!(verdict(&unseen("a", false), Found::Nothing, false), Some(Reason::NamespaceGone));
         assert_eq!(verdict(&unseen("a", false), OTHER, false), None);
         assert_eq!(verdict(&unseen("a", true), Found::Nothing, false), None, "nothing else speaks for it");
     }
 
     #[test]
-    fn a_lease_without_a_link_of_ours_goes_with_its_namespace() {
+    fn an_address_only_lease_is_freed_with_its_namespace() {
         let mut lease = lease("a");
         lease.origin.address_only = true;
         assert_eq!(verdict(&lease, Found::Nothing, false), Some(Reason::NamespaceGone));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_that_was_attached_again_is_judged_anew() {
+    fn reattaching_resets_the_scan_count() {
         let (old, mut orphans) = (lease("a"), OrphanDetector::new(Some(BOOT)));
         let mut new = old.clone();
         new.origin.namespace = Some(SeenNamespace { device: 4, inode: 18, boot: BOOT });

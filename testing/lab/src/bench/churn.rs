@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attachments_are_due_at_an_even_pace() {
+    fn attachments_are_scheduled_at_a_constant_rate() {
         let start = Instant::now();
         let schedule = Schedule { start, rate: 4, count: 3, taken: AtomicU32::new(0) };
         let due: Vec<_> = std::iter::from_fn(|| schedule.take()).map(|(_, due)| (due - start).as_millis()).collect();

@@ -59,7 +59,7 @@ fn an_attachment_that_fails_half_way_leaks_nothing() {
 }
 
 #[test]
-fn without_a_daemon_the_runtime_is_told_to_try_again() {
+fn a_missing_daemon_causes_a_retryable_error() {
     let lab = Lab::build("cnidown").unwrap().hosts(1).up().unwrap();
     let host = lab.host(1);
     host.stop().unwrap();

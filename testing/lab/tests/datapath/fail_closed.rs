@@ -38,7 +38,7 @@ fn a_dead_daemon_and_a_flushed_ruleset_leak_no_plaintext() {
 }
 
 #[test]
-fn the_same_pods_talk_again_once_the_daemon_is_back() {
+fn pod_traffic_resumes_when_the_daemon_returns() {
     let lab = Lab::build("failback").unwrap().hosts(2).up().unwrap();
     let (from, to) = (lab.host(1).pod("from").unwrap(), lab.host(2).pod("to").unwrap());
     lab.host(1).kill().unwrap();

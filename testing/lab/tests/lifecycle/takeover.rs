@@ -285,7 +285,7 @@ fn prepare_to_take_over(host: &Host) -> UnixStream {
 }
 
 #[test]
-fn a_takeover_without_a_running_daemon_says_so() {
+fn a_takeover_reports_a_missing_daemon() {
     let lab = Lab::build("takeovernone").unwrap().hosts(1).up().unwrap();
     let host = lab.host(1);
     host.kill().unwrap();

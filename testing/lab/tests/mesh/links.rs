@@ -102,7 +102,7 @@ fn frames_are_reordered_and_duplicated() {
 }
 
 #[test]
-fn a_mesh_forms_over_a_bad_link_and_its_pods_talk() {
+fn a_mesh_forms_and_carries_pod_traffic_over_a_bad_link() {
     let bad = Link::default().delay(Duration::from_millis(20)).loss(3.0).reorder(5.0).duplicate(2.0);
     let lab = Lab::build("linkmesh").unwrap().hosts(3).link(3, bad.rate(Rate::megabits(20))).up().unwrap();
     let pods = [1, 3].map(|number| lab.host(number).pod("pod").unwrap());

@@ -58,7 +58,7 @@ fn an_unprivileged_user_has_a_mesh_of_two_hosts() {
 }
 
 #[test]
-fn where_user_namespaces_are_refused_it_says_what_to_change() {
+fn disabled_user_namespaces_are_reported_with_a_remedy() {
     let runtime = tempfile::tempdir().unwrap();
     // A limit in a nested user namespace simulates a machine that forbids them.
     let script = "echo 0 > /proc/sys/user/max_user_namespaces && exec \"$0\" --rootless up --hosts 1 --name refused";

@@ -31,14 +31,14 @@ fn answers(world: &[Value], policies: &[Value], connections: &[Connection]) -> V
 }
 
 #[test]
-fn no_two_cases_have_one_name() {
+fn case_names_are_unique() {
     let cases = cases();
     let names: BTreeSet<_> = cases.iter().map(|case| &case.name).collect();
     assert_eq!(names.len(), cases.len());
 }
 
 #[test]
-fn cases_have_many_outcomes_and_the_same_ones_elsewhere() {
+fn case_outcomes_are_varied_and_consistent() {
     let pod = |namespace: &str, name: &str| {
         let [namespace, name] = [namespace, name].map(|name| name.as_bytes()[0]);
         let v6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, namespace.into(), name.into());
@@ -60,7 +60,7 @@ fn cases_have_many_outcomes_and_the_same_ones_elsewhere() {
 }
 
 #[test]
-fn random_policies_are_seldom_idle_or_alike() {
+fn random_policies_are_mostly_effective_and_distinct() {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut next = |below: u32| rng.u32(..below);
     let (world, connections) = (world(), connections());

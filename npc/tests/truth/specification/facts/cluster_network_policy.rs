@@ -32,13 +32,13 @@ fn isolated() -> Value {
 }
 
 #[test]
-fn admin_has_the_last_word() {
+fn the_admin_tier_takes_precedence() {
     assert!(reaches(&[on("Admin", 1, "Accept", "y"), isolated()], "y/a", "x/a", "TCP 80"));
     assert!(!reaches(&[on("Admin", 1, "Deny", "y"), only_from(json!({}))], "y/a", "x/a", "TCP 80"));
 }
 
 #[test]
-fn to_pass_asks_the_next_tier() {
+fn pass_delegates_to_the_next_tier() {
     let deny = on("Admin", 2, "Deny", "y");
     assert!(!reaches(std::slice::from_ref(&deny), "y/a", "x/a", "TCP 80"));
     assert!(reaches(&[on("Admin", 1, "Pass", "y"), deny.clone()], "y/a", "x/a", "TCP 80"));
@@ -56,7 +56,7 @@ fn the_baseline_is_for_pods_that_no_policy_isolates() {
 }
 
 #[test]
-fn the_lower_priority_comes_first_whatever_the_order_of_manifests() {
+fn priority_order_is_independent_of_manifest_order() {
     let (deny, accept) = (on("Admin", 10, "Deny", "y"), on("Admin", 9, "Accept", "y"));
     assert!(reaches(&[deny.clone(), accept.clone()], "y/a", "x/a", "TCP 80"));
     assert!(reaches(&[accept, deny], "y/a", "x/a", "TCP 80"));
@@ -72,14 +72,14 @@ fn the_first_rule_that_matches_decides() {
 }
 
 #[test]
-fn to_accept_something_denies_nothing_else() {
+fn an_accept_rule_does_not_isolate() {
     let policies = [on("Admin", 1, "Accept", "y")];
     assert!(reaches(&policies, "z/a", "x/a", "TCP 80"));
     assert!(reaches(&policies, "x/a", "z/a", "TCP 80"));
 }
 
 #[test]
-fn nodes_and_networks_are_peers_for_what_goes_out() {
+fn nodes_and_networks_are_egress_peers() {
     let deny = |peer: Value| [cluster_policy("Admin", 1, json!({ "egress": [{ "action": "Deny", "to": [peer] }] }))];
     let nodes = deny(json!({ "nodes": { "matchLabels": { "node": "h2" } } }));
     assert!(!reaches(&nodes, "x/a", "h2", "TCP 80"));
@@ -109,7 +109,7 @@ fn protocols_narrow_a_rule() {
 }
 
 #[test]
-fn a_peer_of_no_known_form_fails_closed() {
+fn an_unknown_peer_type_fails_closed() {
     for unknown in [json!({}), json!({ "services": {} }), json!({ "networks": ["10.32.3.0/24"] })] {
         let rules =
             |action| json!({ "ingress": [{ "action": action, "from": [{ "namespaces": named("y") }, unknown] }] });
@@ -126,7 +126,7 @@ fn a_peer_of_no_known_form_fails_closed() {
 }
 
 #[test]
-fn names_of_domains_fail_closed() {
+fn domain_name_peers_fail_closed() {
     let rules = |action| json!({ "egress": [{ "action": action, "to": [{ "domainNames": ["example.org"] }] }] });
     assert!(reaches(&[cluster_policy("Admin", 1, rules("Accept"))], "x/a", "198.51.100.7", "TCP 443"));
     assert!(!reaches(&[cluster_policy("Admin", 1, rules("Deny"))], "x/a", "198.51.100.7", "TCP 443"));

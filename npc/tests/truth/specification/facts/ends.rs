@@ -26,7 +26,7 @@ fn a_pod_reaches_itself() {
 }
 
 #[test]
-fn a_pod_is_reached_by_its_own_node_alone() {
+fn only_its_own_node_reaches_an_isolated_pod() {
     let nothing = [policy(json!({ "policyTypes": ["Ingress"] }))];
     assert!(reaches(&nothing, "h1", "x/a", "TCP 80"));
     assert!(reaches(&nothing, "192.0.2.1", "x/a", "TCP 80"));
@@ -41,7 +41,7 @@ fn egress_policy_applies_to_the_pods_own_node() {
 }
 
 #[test]
-fn a_pod_on_the_network_of_its_node_counts_as_the_node() {
+fn a_host_network_pod_counts_as_its_node() {
     let host = pod("host", json!({ "hostNetwork": true }), json!({ "phase": "Running", "podIP": "192.0.2.1" }));
     let isolated = [host.clone(), policy(json!({ "policyTypes": ["Ingress", "Egress"] }))];
     assert!(reaches(&isolated, "y/a", "x/host", "TCP 80"), "no policy selects it");
@@ -54,7 +54,7 @@ fn a_pod_on_the_network_of_its_node_counts_as_the_node() {
 }
 
 #[test]
-fn a_pod_that_is_gone_leaves_its_address_to_another() {
+fn a_terminated_pods_address_can_be_reused() {
     let address = |phase| json!({ "phase": phase, "podIP": "10.32.1.9" });
     let late = policy(json!({ "podSelector": { "matchLabels": { "late": "done" } } }));
     let gone = pod("done", json!({}), address("Succeeded"));
@@ -67,7 +67,7 @@ fn a_pod_that_is_gone_leaves_its_address_to_another() {
 }
 
 #[test]
-fn sidecars_name_ports_and_containers_that_end_do_not() {
+fn named_ports_include_sidecars_but_not_init_containers() {
     let container = |name, port: u16| json!({ "ports": [{ "name": name, "containerPort": port }] });
     let mut sidecar = container("beside", 90);
     sidecar["restartPolicy"] = json!("Always");

@@ -21,7 +21,7 @@ fn ingress_and_egress_are_isolated_separately() {
 }
 
 #[test]
-fn without_types_a_policy_is_for_ingress_and_with_rules_for_egress_too() {
+fn policy_types_default_to_ingress_plus_egress_if_it_has_rules() {
     assert!(!reaches(&[policy(json!({}))], "y/a", "x/a", "TCP 80"));
     assert!(reaches(&[policy(json!({}))], "x/a", "y/a", "TCP 80"));
     let both = [policy(json!({ "egress": [{ "ports": [{ "port": 81 }] }] }))];
@@ -75,7 +75,7 @@ fn selectors_of_one_peer_are_both_needed_and_those_of_two_are_alternatives() {
 }
 
 #[test]
-fn what_lacks_a_label_is_not_in_its_values() {
+fn not_in_matches_a_missing_label() {
     let peer = |operator, values: &[&str]| {
         let expression = json!({ "key": "colour", "operator": operator, "values": values });
         [only_from(json!({ "from": [{ "podSelector": { "matchExpressions": [expression] } }] }))]
@@ -87,7 +87,7 @@ fn what_lacks_a_label_is_not_in_its_values() {
 }
 
 #[test]
-fn a_block_is_without_its_exceptions_whoever_has_the_addresses() {
+fn ip_block_exceptions_apply_to_any_endpoint() {
     let block = json!({ "cidr": "0.0.0.0/0", "except": ["10.32.2.0/24", "198.51.100.0/24"] });
     let policies = [only_from(json!({ "from": [{ "ipBlock": block }] }))];
     assert!(reaches(&policies, "z/a", "x/a", "TCP 80"));
@@ -97,7 +97,7 @@ fn a_block_is_without_its_exceptions_whoever_has_the_addresses() {
 }
 
 #[test]
-fn a_port_is_of_tcp_unless_it_says_otherwise() {
+fn the_protocol_defaults_to_tcp() {
     let policies = [only_from(json!({ "ports": [{ "port": 80 }, { "protocol": "UDP" }] }))];
     assert!(reaches(&policies, "y/a", "x/a", "TCP 80"));
     assert!(!reaches(&policies, "y/a", "x/a", "TCP 81"));
@@ -106,14 +106,14 @@ fn a_port_is_of_tcp_unless_it_says_otherwise() {
 }
 
 #[test]
-fn a_range_has_both_its_ends() {
+fn port_ranges_are_inclusive() {
     let policies = [only_from(json!({ "ports": [{ "port": 80, "endPort": 90 }] }))];
     let open = ["TCP 79", "TCP 80", "TCP 90", "TCP 91"].map(|port| reaches(&policies, "y/a", "x/a", port));
     assert_eq!(open, [false, true, true, false]);
 }
 
 #[test]
-fn a_named_port_is_that_of_the_destination() {
+fn a_named_port_resolves_at_the_destination() {
     let port = json!({ "ports": [{ "port": "web" }] });
     for policies in [[only_to(port.clone())], [only_from(port)]] {
         assert!(reaches(&policies, "x/c", "x/a", "TCP 80"));
@@ -148,7 +148,7 @@ fn an_invalid_subject_is_the_whole_namespace() {
 }
 
 #[test]
-fn an_unknown_type_isolates_both_ways() {
+fn an_unknown_type_isolates_both_directions() {
     let policies = [policy(json!({ "policyTypes": ["Forward"], "ingress": [{}], "egress": [{}] }))];
     assert!(!reaches(&policies, "y/a", "x/b", "TCP 80"));
     assert!(!reaches(&policies, "x/b", "y/a", "TCP 80"));
