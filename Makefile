@@ -122,7 +122,7 @@ fuzz:
 # `meshlab bench`, such as BENCH="--only tcp,ping --rounds 1". Only a full run updates the report.
 BENCH ?=
 bench: build
-	$(BIN)/meshlab rivals --cache .cache
+	$(BIN)/meshlab baselines --cache .cache
 	$(ROOT) $(BIN)/meshlab bench --cache .cache $(if $(BENCH),$(BENCH),--results docs/development/results/RESULTS.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
 

@@ -75,8 +75,8 @@ fn gc_and_status_require_a_supporting_version_and_a_daemon() {
     for (command, code) in [("GC", 11), ("STATUS", 50)] {
         let (answer, failed) = invoke(command, &CONFIG.replace("0.4.0", "1.0.0"), &[]);
         assert_eq!((answer["code"].as_u64(), failed), (Some(1), true), "{command}");
-        let nobody = [("CNI_CONTAINERID", ""), ("CNI_IFNAME", ""), ("CNI_NETNS", "")];
-        let (answer, failed) = invoke(command, &CONFIG.replace("0.4.0", "1.1.0"), &nobody);
+        let unset = [("CNI_CONTAINERID", ""), ("CNI_IFNAME", ""), ("CNI_NETNS", "")];
+        let (answer, failed) = invoke(command, &CONFIG.replace("0.4.0", "1.1.0"), &unset);
         assert_eq!((answer["code"].as_u64(), failed), (Some(code), true), "{command}: {answer}");
     }
 }
@@ -294,7 +294,7 @@ fn requested_routes_are_installed_and_reported() {
 
 #[test]
 fn an_unsupported_option_is_rejected_before_any_change() {
-    let scene = Scene::new("cni-wish");
+    let scene = Scene::new("cni-opts");
     for (keys, code) in [
         (json!({ "runtimeConfig": { "mac": "02:00:00:00:00:01" } }), 2),
         (json!({ "runtimeConfig": { "ips": ["fd4d::1"] } }), 2),

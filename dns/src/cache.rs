@@ -164,10 +164,10 @@ mod tests {
     use super::*;
 
     fn answer(code: ResponseCode, ttl: u32) -> Arc<Answer> {
-        said(0x80, code, ttl)
+        with_flags(0x80, code, ttl)
     }
 
-    fn said(flags: u8, code: ResponseCode, ttl: u32) -> Arc<Answer> {
+    fn with_flags(flags: u8, code: ResponseCode, ttl: u32) -> Arc<Answer> {
         let mut message = vec![0, 0, flags, code.low(), 0, 0, 0, 1, 0, 0, 0, 0];
         message.extend([0, 0, 1, 0, 1]);
         message.extend(ttl.to_be_bytes());
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn a_zone_change_invalidates_local_answers() {
         let (mut cache, now) = (Cache::default(), Instant::now());
-        cache.store(b"a", &said(0x84, ResponseCode::NoError, 5), ZoneName::Mesh, now, 1);
+        cache.store(b"a", &with_flags(0x84, ResponseCode::NoError, 5), ZoneName::Mesh, now, 1);
         assert!(cache.lookup(b"a", now, 1).is_some() && cache.lookup(b"a", now, 2).is_none());
     }
 

@@ -42,12 +42,12 @@ pub fn ask(message: &[u8]) {
         return assert!(out.is_empty(), "no output without an immediate response");
     }
     assert!(out.len() <= 1232 && out.get(..2) == message.get(..2), "an answer to this question");
-    let told = Message::from_vec(&out).expect("an answer that hickory reads");
+    let decoded = Message::from_vec(&out).expect("an answer that hickory reads");
     if let Ok(question) = Question::read(message) {
-        assert_eq!(told.queries.len(), 1);
+        assert_eq!(decoded.queries.len(), 1);
         let asked = Message::from_vec(&question.key.to_message()).expect("a question that hickory reads");
-        assert_eq!(told.queries[0].name().to_lowercase(), asked.queries[0].name().clone());
-        let types = told.queries.iter().chain(&asked.queries).map(|query| query.query_type());
+        assert_eq!(decoded.queries[0].name().to_lowercase(), asked.queries[0].name().clone());
+        let types = decoded.queries.iter().chain(&asked.queries).map(|query| query.query_type());
         assert_eq!(types.collect::<BTreeSet<_>>().len(), 1);
     }
 }

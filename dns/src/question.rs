@@ -313,8 +313,8 @@ mod tests {
         assert_eq!(fault(&bytes), Fault::Refused(ResponseCode::BADVERS));
         let mut out = Vec::new();
         refuse(&bytes, ResponseCode::BADVERS, &mut out);
-        let told = Message::from_vec(&out).unwrap();
-        assert_eq!((told.metadata.id, u16::from(told.metadata.response_code)), (0x1234, 16));
-        assert_eq!(told.queries, sent.queries);
+        let decoded = Message::from_vec(&out).unwrap();
+        assert_eq!((decoded.metadata.id, u16::from(decoded.metadata.response_code)), (0x1234, 16));
+        assert_eq!(decoded.queries, sent.queries);
     }
 }

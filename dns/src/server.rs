@@ -224,7 +224,7 @@ impl Dns {
     /// [`LookupError`] if the name or type is invalid.
     pub async fn lookup(&self, text: &str, kind: Option<&str>) -> Result<Lookup, LookupError> {
         if let Ok(address) = text.parse::<IpAddr>() {
-            return Ok(self.look(&wire_of(&address.into()), vec![RecordType::PTR]).await);
+            return Ok(self.lookup_types(&wire_of(&address.into()), vec![RecordType::PTR]).await);
         }
         let name = WireName::parse(text)?;
         let kinds = match kind {
@@ -233,15 +233,15 @@ impl Dns {
         };
         let is_whole = text.ends_with('.');
         if let Some(within) = name.below(&self.config.domain).filter(|_| !is_whole) {
-            let found = self.look(&within, kinds.clone()).await;
+            let found = self.lookup_types(&within, kinds.clone()).await;
             if !found.answers.is_empty() || !text.contains('.') {
                 return Ok(found);
             }
         }
-        Ok(self.look(&name, kinds).await)
+        Ok(self.lookup_types(&name, kinds).await)
     }
 
-    async fn look(&self, name: &WireName, kinds: Vec<RecordType>) -> Lookup {
+    async fn lookup_types(&self, name: &WireName, kinds: Vec<RecordType>) -> Lookup {
         let mut lookup = Lookup { code: String::new(), answers: Vec::new() };
         for kind in kinds {
             let message = self.ask(name, kind).await;

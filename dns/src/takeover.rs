@@ -29,7 +29,7 @@ pub struct ClusterDns {
 /// Re-evaluates the decision whenever the DNS Service changes. Never returns.
 pub(crate) async fn maintain(book: &ZoneStore, forced: bool, changed: &Notify, decided: &watch::Sender<ClusterDns>) {
     // The endpoints are unknown until the initial lists complete.
-    let look = || {
+    let poll = || {
         let known = book.read(|zones| {
             let cluster = zones.cluster.as_ref().filter(|cluster| cluster.is_complete);
             cluster.map(|cluster| cluster.dns_service())
@@ -41,10 +41,10 @@ pub(crate) async fn maintain(book: &ZoneStore, forced: bool, changed: &Notify, d
     };
     loop {
         changed.notified().await;
-        let Some(mut now) = look() else { continue };
+        let Some(mut now) = poll() else { continue };
         if now.is_taken && !forced && !decided.borrow().is_taken {
             sleep(GRACE).await;
-            now = look().unwrap_or(now);
+            now = poll().unwrap_or(now);
         }
         decided.send_if_modified(|before| {
             let is_new = *before != now;

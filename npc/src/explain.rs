@@ -186,10 +186,10 @@ impl PolicyQuery {
         let is_of_family = |from: &IpAddr| self.group.is_none_or(|group| group.is_ipv4() == from.is_ipv4());
         let pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4() && is_of_family(from));
         let judged = |(source, target)| {
-            let heard = Connection { from: source, to: target, service: Some(self.service) };
+            let received = Connection { from: source, to: target, service: Some(self.service) };
             // For multicast, the peer is the group for egress and the sender for ingress.
-            let sent = Connection { to: self.group.unwrap_or(target), ..heard.clone() };
-            let (egress, ingress) = (decide(from.0, &sent, mode).egress, decide(to.0, &heard, mode).ingress);
+            let sent = Connection { to: self.group.unwrap_or(target), ..received.clone() };
+            let (egress, ingress) = (decide(from.0, &sent, mode).egress, decide(to.0, &received, mode).ingress);
             (sent, Decision { egress, ingress })
         };
         Ok(pairs.map(judged).collect())

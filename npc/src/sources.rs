@@ -413,7 +413,7 @@ mod tests {
     }
 
     /// The node of another cluster that has one pod.
-    fn abroad(called: &str, labels: PartlyKnown) -> [(String, MeshNode); 1] {
+    fn remote_node(called: &str, labels: PartlyKnown) -> [(String, MeshNode); 1] {
         let pod = RemotePod {
             name: PodName { cluster: Some("b".to_owned()), ..name(called) },
             node: "h2".to_owned(),
@@ -430,12 +430,12 @@ mod tests {
         let told = || Object::Pod(name("web"), Some(pod("web", [10, 32, 0, 2])));
         let held = |sources: &Sources| sources.world().pods[&name("web")].addresses.len();
         sources.put(Source::Files, told());
-        sources.put_mesh_nodes(abroad("web", PartlyKnown::new()));
+        sources.put_mesh_nodes(remote_node("web", PartlyKnown::new()));
         assert_eq!(held(&sources), 1);
         assert_eq!(sources.world().undescribed_pods().count(), 0, "its labels are known");
-        sources.put_mesh_nodes(abroad("other", PartlyKnown::new()));
+        sources.put_mesh_nodes(remote_node("other", PartlyKnown::new()));
         assert_eq!((held(&sources), sources.world().undescribed_pods().count()), (0, 1));
-        sources.put_mesh_nodes(abroad("web", PartlyKnown::new()));
+        sources.put_mesh_nodes(remote_node("web", PartlyKnown::new()));
         sources.put(Source::Cluster, told());
         assert_eq!(held(&sources), 0, "the API server tells of its own cluster alone");
     }
@@ -444,9 +444,9 @@ mod tests {
     fn cached_labels_apply_only_to_the_same_pod() {
         let mut sources = Sources::default();
         sources.asked.pods.insert("app".to_owned());
-        sources.put_mesh_nodes(abroad("web", [("app".to_owned(), Some("web".to_owned()))].into()));
+        sources.put_mesh_nodes(remote_node("web", [("app".to_owned(), Some("web".to_owned()))].into()));
         let mut known = |called: &str| {
-            sources.put_mesh_nodes(abroad(called, PartlyKnown::new()));
+            sources.put_mesh_nodes(remote_node(called, PartlyKnown::new()));
             sources.world().remote["2"]["0abc"].labels.len()
         };
         assert_eq!([known("web"), known("other")], [1, 0]);

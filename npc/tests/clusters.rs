@@ -25,10 +25,10 @@ const WEB: [u8; 4] = [10, 32, 4, 2];
 const PROBE: [u8; 4] = [10, 32, 4, 3];
 
 /// A pod reported by the mesh: namespace, name, address and known labels.
-type Told<'a> = (&'a str, &'a str, [u8; 4], KnownLabels);
+type PublishedPod<'a> = (&'a str, &'a str, [u8; 4], KnownLabels);
 
-fn node(id: u8, cluster: &str, pods: &[Told<'_>]) -> NodePods {
-    let pod = |(namespace, name, address, known): &Told<'_>| MeshPod {
+fn node(id: u8, cluster: &str, pods: &[PublishedPod<'_>]) -> NodePods {
+    let pod = |(namespace, name, address, known): &PublishedPod<'_>| MeshPod {
         sandbox: format!("{cluster}-{name}"),
         pod: PodIdentity { namespace: (*namespace).to_owned(), name: (*name).to_owned(), labels: BTreeMap::new() },
         addresses: vec![(*address).into()],

@@ -90,11 +90,19 @@ impl Allocator {
     }
 }
 
+pub(crate) mod event_names {
+    pub use crate::observe::events::transfers as parts;
+}
+
 pub(crate) mod api {
     pub use crate::api::ListenerState as Door;
+    #[doc(hidden)]
+    pub use crate::api::fuzzing as decoders;
 }
 
 pub(crate) mod takeover {
+    #[doc(hidden)]
+    pub use crate::takeover::fuzzing as decoders;
     pub use crate::takeover::{
         HandoverChannel as Talk, HandoverError as TalkError, HandoverState as Estate, TakeoverQueue as Entrance,
         TakeoverServer as Giver, notify_service_manager as tell_service_manager,

@@ -74,7 +74,7 @@ impl Side {
         tokio::spawn(async move {
             while let Some(event) = raw.recv().await {
                 match event {
-                    LinkEvent::Knock(knock) => drop(knock.reply.send(answer())),
+                    LinkEvent::Knock(request) => drop(request.reply.send(answer())),
                     other => sender.send(other).await.expect("the test goes on"),
                 }
             }

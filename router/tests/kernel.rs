@@ -228,7 +228,7 @@ fn concurrent_attach_and_detach_do_not_interfere() {
 
 #[test]
 fn damaged_objects_are_repaired() {
-    let sandbox = Sandbox::new("mended");
+    let sandbox = Sandbox::new("repair");
     sandbox.run(|| {
         let (_tun, driver) = set_up();
         driver.apply(overlay());

@@ -136,11 +136,11 @@ mod tests {
     fn servers_are_parsed_and_grouped_by_domain() {
         let given = ["192.0.2.1", "corp.example=192.0.2.2:5353", "[2001:db8::1]:54", "9.9.9.9#dns.quad9.net"];
         let upstreams = Upstream::parse_all(&given.map(str::to_owned)).unwrap();
-        let told = |upstream: &Upstream| upstream.servers.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let formatted = |upstream: &Upstream| upstream.servers.iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(upstreams.len(), 2);
-        assert_eq!(told(&upstreams[0]), ["192.0.2.1", "[2001:db8::1]:54", "9.9.9.9:853#dns.quad9.net"]);
+        assert_eq!(formatted(&upstreams[0]), ["192.0.2.1", "[2001:db8::1]:54", "9.9.9.9:853#dns.quad9.net"]);
         assert_eq!(
-            (upstreams[1].domain.to_string().as_str(), told(&upstreams[1])),
+            (upstreams[1].domain.to_string().as_str(), formatted(&upstreams[1])),
             ("corp.example", vec!["192.0.2.2:5353".to_owned()])
         );
         for wrong in [

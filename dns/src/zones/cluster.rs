@@ -204,8 +204,8 @@ impl ClusterZone {
         let targets = match *before {
             [] => self.targets(key, known, service, None, |_| true),
             [hostname] => self.targets(key, known, service, Some(hostname), |_| true),
-            [port, protocol] => self.targets(key, known, service, None, |offered| {
-                is_port(&[port, protocol], &offered.name, offered.protocol)
+            [port, protocol] => self.targets(key, known, service, None, |exposed| {
+                is_port(&[port, protocol], &exposed.name, exposed.protocol)
             }),
             _ => Vec::new(),
         };
@@ -224,20 +224,20 @@ impl ClusterZone {
         let unnamed = [Port::default()];
         let below = |label: &[u8]| self.name_below(&[label, key, b"\x03svc"].concat());
         let mut targets = Vec::new();
-        let mut offer = |address: IpAddr, host: &Name, ports: &[Port]| {
+        let mut add_targets = |address: IpAddr, host: &Name, ports: &[Port]| {
             let ports = if ports.is_empty() { &unnamed } else { ports };
             let ports = ports.iter().filter(|port| wanted(port));
             targets.extend(ports.map(|port| Target { address, host: host.clone(), port: port.number }));
         };
         if hostname.is_none() && !service.addresses.is_empty() {
             let host = below(&[]);
-            service.addresses.iter().for_each(|address| offer(*address, &host, &service.ports));
+            service.addresses.iter().for_each(|address| add_targets(*address, &host, &service.ports));
             return targets;
         }
         for (endpoint, ports) in known.endpoints() {
             let label = endpoint.label();
             if hostname.is_none_or(|wanted| wanted == label.as_bytes()) {
-                offer(endpoint.address, &below(&label_key(label.as_bytes())), ports);
+                add_targets(endpoint.address, &below(&label_key(label.as_bytes())), ports);
             }
         }
         targets
@@ -276,7 +276,7 @@ pub(super) fn reply_of(apex: &Apex, targets: &[Target], owner: &Name, kind: Reco
         // Port names have only SRV records.
         _ if is_port => apex.found(Vec::new()),
         _ => {
-            let addresses: BTreeSet<IpAddr> = targets.iter().map(|offer| offer.address).collect();
+            let addresses: BTreeSet<IpAddr> = targets.iter().map(|target| target.address).collect();
             let record = |data| Record::from_rdata(owner.clone(), TTL, data);
             apex.found(of_kind(addresses.into_iter(), kind).map(record).collect())
         }
@@ -296,12 +296,12 @@ pub(super) fn label_of(address: IpAddr) -> String {
 
 /// Builds SRV records, with their targets' addresses in the additional section.
 fn srv(apex: &Apex, targets: &[Target], owner: &Name) -> Reply {
-    let wanted: BTreeSet<(&Name, u16)> = targets.iter().map(|offer| (&offer.host, offer.port)).collect();
+    let wanted: BTreeSet<(&Name, u16)> = targets.iter().map(|target| (&target.host, target.port)).collect();
     let weight = (WEIGHT / wanted.len().max(1)).max(1) as u16;
     let record = |(host, port): (&Name, u16)| {
         Record::from_rdata(owner.clone(), TTL, RData::SRV(SRV::new(0, weight, port, host.clone())))
     };
-    let hosts: BTreeSet<(&Name, IpAddr)> = targets.iter().map(|offer| (&offer.host, offer.address)).collect();
+    let hosts: BTreeSet<(&Name, IpAddr)> = targets.iter().map(|target| (&target.host, target.address)).collect();
     let mut reply = apex.found(wanted.into_iter().map(record).collect());
     reply.additionals =
         hosts.into_iter().map(|(host, address)| Record::from_rdata(host.clone(), TTL, address.into())).collect();

@@ -498,7 +498,7 @@ mod tests {
         zone.put(THERE, Some(MemberRecords { addresses: vec![address(2)], ..MemberRecords::default() }));
         assert_eq!(ask(&zone, "gw.mesh.local", A), NONE);
         zone.is_complete = false;
-        assert_eq!(ask(&zone, "gw.mesh.local", A), Err(ResponseCode::ServFail), "somebody may have it");
+        assert_eq!(ask(&zone, "gw.mesh.local", A), Err(ResponseCode::ServFail), "an unsynced peer may have it");
     }
 
     #[test]

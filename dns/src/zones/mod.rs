@@ -70,8 +70,8 @@ impl ZoneStore {
     }
 
     /// Reads the zones under the lock.
-    pub fn read<T>(&self, look: impl FnOnce(&Zones) -> T) -> T {
-        look(&self.zones.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn read<T>(&self, reader: impl FnOnce(&Zones) -> T) -> T {
+        reader(&self.zones.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Incremented by every update.

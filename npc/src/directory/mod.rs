@@ -239,7 +239,11 @@ mod tests {
     fn file_changes_are_debounced() {
         let directory = tempfile::tempdir().unwrap();
         let (path, mut reader) = (directory.path(), Reader::default());
-        assert_eq!([look(&mut reader, path), look(&mut reader, path)], [Some((0, 0)), None], "nothing is told, too");
+        assert_eq!(
+            [look(&mut reader, path), look(&mut reader, path)],
+            [Some((0, 0)), None],
+            "an empty directory is reported"
+        );
         write(path, "shop", &namespace("shop"));
         write(path, "bank", &namespace("bank"));
         assert_eq!([(); 3].map(|()| look(&mut reader, path)), [None, Some((2, 0)), None]);

@@ -76,13 +76,13 @@ fn compare(name: &str, policies: Vec<Value>) -> (usize, Vec<String>) {
                     };
                     let expected = text.allows(&asked);
                     let connection = Connection { from: source, to: destination, service: Some((protocol, port)) };
-                    let told = decide(&judged.world, &connection, EvaluationMode::InForce);
+                    let decision = decide(&judged.world, &connection, EvaluationMode::InForce);
                     let passes = judged.passes(from_link, to_link, &connection);
                     count += 1;
-                    if (told.allows(), passes) != (expected, expected) {
+                    if (decision.allows(), passes) != (expected, expected) {
                         differences.push(format!(
                             "{name}: {from} to {to} {protocol:?} {port} v6 {v6}: text {expected}, told {} ({}; {}), rules {passes}",
-                            told.allows(), told.egress, told.ingress
+                            decision.allows(), decision.egress, decision.ingress
                         ));
                     }
                 }

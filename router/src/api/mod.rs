@@ -3,11 +3,11 @@
 //! Handlers only call the event loop, the allocator or the kernel thread and return the shared models. Only root can
 //! open the socket.
 
-#[doc(hidden)]
-pub mod decoders;
 mod dns;
 mod dns_metrics;
 mod errors;
+#[doc(hidden)]
+pub mod fuzzing;
 mod leases;
 mod metrics;
 mod pods;

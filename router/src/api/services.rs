@@ -37,9 +37,9 @@ pub(super) async fn list(State(services): State<Services>) -> Reply<SharedServic
 }
 
 pub(super) async fn export(State(services): State<Services>, Body(request): Body<ServiceExports>) -> Reply<Done> {
-    let ServiceExports { source, services: offered } = request;
-    let offered = services.node.set_exports(source.clone(), offered).await??;
-    services.save(Update::Exports(source, offered), NOT_SAVED).await?;
+    let ServiceExports { source, services: exported } = request;
+    let exported = services.node.set_exports(source.clone(), exported).await??;
+    services.save(Update::Exports(source, exported), NOT_SAVED).await?;
     Ok(Json(Done {}))
 }
 
@@ -51,10 +51,10 @@ pub(super) async fn export_from_host(
     let name = format!("{}.{}.svc.{DOMAIN}", service.name, service.namespace);
     let mut endpoints = record.iter().flat_map(|record| &record.endpoints);
     let by_host = endpoints.any(|endpoint| endpoint.addresses.is_empty());
-    let Some(offered) = services.node.set_host_export(service, record).await?? else {
+    let Some(exported) = services.node.set_host_export(service, record).await?? else {
         let message = format!("{name} was not exported with meshctl on this host");
         return Err(ApiError::not_found("unknown_service", message, "`meshctl services` shows where it is exported"));
     };
-    services.save(Update::Exports(HOST.to_owned(), offered), NOT_SAVED).await?;
+    services.save(Update::Exports(HOST.to_owned(), exported), NOT_SAVED).await?;
     Ok(Json(HostExported { name, hidden: by_host && services.node.is_hidden().await? }))
 }

@@ -140,7 +140,7 @@ fn lines<T: Clone + Serialize + Send + 'static>(
     let first = Some(first).filter(|first| !first.is_empty());
     let stream = unfold((first, Some(watcher), missed, slot), |(first, watcher, missed, slot)| async move {
         let mut watcher = watcher?;
-        let (entries, goes_on) = match first {
+        let (entries, continues) = match first {
             Some(first) => (first, true),
             None => match watcher.next().await? {
                 Since::Entries(entries) => (entries, true),
@@ -148,7 +148,7 @@ fn lines<T: Clone + Serialize + Send + 'static>(
             },
         };
         let chunk = Ok::<_, Infallible>(written(&entries));
-        Some((chunk, (None, goes_on.then_some(watcher), missed, slot)))
+        Some((chunk, (None, continues.then_some(watcher), missed, slot)))
     });
     ([(header::CONTENT_TYPE, LINES)], Body::from_stream(stream)).into_response()
 }
@@ -204,7 +204,7 @@ mod tests {
         let watcher = feed.watch_new();
         (0..10).for_each(|_| feed.push(|number| number));
         assert_eq!(read(vec![], watcher).await, "7007\n", "seven are gone, and number 7 is the next");
-        println!("figure: slow reader told of 7 of 7 that it missed");
+        println!("figure: slow reader notified of 7 of 7 missed events");
     }
 
     #[test]

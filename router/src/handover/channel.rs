@@ -239,14 +239,14 @@ impl HandoverChannel {
     /// [`HandoverError`] if the successor will not take over.
     pub fn give(
         &self,
-        estate: HandoverState,
+        handover_state: HandoverState,
         sessions: &Handover,
         descriptors: &[BorrowedFd<'_>],
         timeout: Duration,
     ) -> Result<(), HandoverError> {
         let deadline = Deadline::within(timeout);
         let understood = self
-            .send(&frame::encode(&Answer::HandoverState(estate)), descriptors, deadline)
+            .send(&frame::encode(&Answer::HandoverState(handover_state)), descriptors, deadline)
             .and_then(|()| self.send(&sessions.to_bytes(), &[], deadline))
             .and_then(|()| self.expect_until(&Step::Acknowledged, deadline));
         if let Err(error) = understood {
@@ -296,6 +296,6 @@ mod tests {
         let answer = successor.ask(&Step::Ready, SEND_TIMEOUT);
         assert!(matches!(answer, Err(HandoverError::Refused { settings: false, .. })), "{answer:?}");
         let outcome = successor.receive_outcome(SEND_TIMEOUT);
-        assert!(matches!(outcome, Ok(false)), "nothing else was said: {outcome:?}");
+        assert!(matches!(outcome, Ok(false)), "no other message was sent: {outcome:?}");
     }
 }

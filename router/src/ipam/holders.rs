@@ -117,12 +117,12 @@ mod tests {
 
     #[test]
     fn a_pod_is_described_by_name_or_sandbox() {
-        let told = |namespace: &str, name: &str| {
+        let described = |namespace: &str, name: &str| {
             let (namespace, name) = (namespace.to_owned(), name.to_owned());
             name_pod("0abc", &PodRecord { namespace, name, labels: BTreeMap::new(), addresses: Vec::new() })
         };
         assert_eq!(
-            [told("shop", "web-0"), told("", "web"), told("shop", "")],
+            [described("shop", "web-0"), described("", "web"), described("shop", "")],
             ["pod shop/web-0", "pod web", "sandbox 0abc"]
         );
     }

@@ -12,7 +12,7 @@ use meshwork_wire::record::WitnessSets;
 use super::allocator::View;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
-use crate::observe::events::parts::gained;
+use crate::observe::events::transfers::gained;
 use crate::observe::{counted, spaced};
 
 /// Maximum blocks in one event.

@@ -130,7 +130,7 @@ mod tests {
             assert!(published.update(&wants(None), now).is_empty());
             assert!(published.update(&wants(Some(from(&[2]))), now).is_empty());
         }
-        let later = published.poll_timeout().expect("less is to be told");
+        let later = published.poll_timeout().expect("a pending leave");
         assert_eq!(later, now + LEAVE_DELAY);
         assert_eq!(published.update(&wants(Some(from(&[2]))), later), [(ONE, Some(from(&[2])))]);
         assert!(published.update(&wants(None), later).is_empty());

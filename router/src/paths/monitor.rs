@@ -36,7 +36,7 @@ impl PathMonitor {
                 (before.kind, before.endpoint, &before.via) == (kind, endpoint, &path.via)
                     && (before.nickname == path.nickname || path.nickname.is_empty())
             };
-            let happening = match (before, path.up) {
+            let event_kind = match (before, path.up) {
                 (Some(before), true) if is_same(before) => continue,
                 (_, true) => EventKind::PathUp { peer: *peer, path: kind, endpoint },
                 (Some(before), false) => {
@@ -44,7 +44,7 @@ impl PathMonitor {
                 }
                 (None, false) => continue,
             };
-            mesh.peer_event(*peer, happening, &describe(mesh, path, &path.reason));
+            mesh.peer_event(*peer, event_kind, &describe(mesh, path, &path.reason));
         }
         let reduced = self.up().filter(|path| path.mtu < mtu).map(|path| (path.peer, path.mtu.max(MIN_POD_MTU)));
         let reduced = reduced.collect();

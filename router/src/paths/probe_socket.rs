@@ -54,7 +54,7 @@ impl ProbeSocket {
                 meshwork_supervisor::stopped("VXLAN probe reader", error);
             }
         };
-        let reader = thread::Builder::new().name("clear-probes".into()).spawn(read)?;
+        let reader = thread::Builder::new().name("vxlan-probes".into()).spawn(read)?;
         Ok(Self { socket, ending, reader: Some(reader), check_at: now, device_bytes: 0, probe_bytes: 0 })
     }
 

@@ -87,8 +87,8 @@ impl PolicyGate {
             return Ok(());
         }
         let mut known = self.known.subscribe();
-        let stand = timeout(self.timeout, known.wait_for(|known| known.links.contains(link))).await;
-        if stand.is_err() && wait == PolicyWait::Closed { Err(NoRules(self.timeout)) } else { Ok(()) }
+        let installed = timeout(self.timeout, known.wait_for(|known| known.links.contains(link))).await;
+        if installed.is_err() && wait == PolicyWait::Closed { Err(NoRules(self.timeout)) } else { Ok(()) }
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
         PolicyGate { timeout: Duration::from_millis(20), ..PolicyGate::new(asked, registered) }
     }
 
-    fn stand(gate: &PolicyGate, links: &[&str]) {
+    fn install_rules(gate: &PolicyGate, links: &[&str]) {
         gate.register(true, links.iter().map(ToString::to_string));
     }
 
@@ -108,13 +108,13 @@ mod tests {
     async fn pods_wait_for_rules_once_there_is_a_controller() {
         let gate = hasty(None, false);
         assert!(gate.before_first_packet("mw1").await.is_ok(), "there is none");
-        stand(&gate, &["mw1"]);
+        install_rules(&gate, &["mw1"]);
         assert!(gate.before_first_packet("mw1").await.is_ok());
         assert!(gate.before_first_packet("mw2").await.is_err());
         let waiting = PolicyGate { timeout: RULES_DEADLINE, ..gate.clone() };
         let waiting = tokio::spawn(async move { waiting.before_first_packet("mw2").await.is_ok() });
         tokio::task::yield_now().await;
-        stand(&gate, &["mw1", "mw2"]);
+        install_rules(&gate, &["mw1", "mw2"]);
         assert!(waiting.await.expect("it ends"));
         gate.forget("mw1");
         assert!(gate.before_first_packet("mw1").await.is_err(), "the next one waits for its own");

@@ -141,9 +141,9 @@ impl Exports {
             records.entry(key).or_default().push(record);
         }
         let combined = records.into_iter().filter_map(|(key, records)| Some((key.clone(), combined(records)?)));
-        let by_hand: BTreeSet<_> = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key).collect();
-        let (wanted, excess) = fitting(combined.collect(), &by_hand);
-        if excess.keys().any(|key| by_hand.contains(key)) {
+        let manual: BTreeSet<_> = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key).collect();
+        let (wanted, excess) = fitting(combined.collect(), &manual);
+        if excess.keys().any(|key| manual.contains(key)) {
             let wanted = wanted.iter().chain(&excess).map(|(key, record)| published_size(key, record)).sum();
             return Err(ExportError::TooMany { wanted });
         }
@@ -168,22 +168,22 @@ fn local_addresses(view: &View) -> BTreeSet<IpAddr> {
 /// last, because only their names would be missing.
 fn fitting(
     mut wanted: Vec<ExportedService>,
-    by_hand: &BTreeSet<&ServiceKey>,
+    manual: &BTreeSet<&ServiceKey>,
 ) -> (BTreeMap<ServiceKey, ServiceRecord>, BTreeMap<ServiceKey, ServiceRecord>) {
-    wanted.sort_by_cached_key(|(key, record)| (!by_hand.contains(key), record.endpoints.is_empty(), key.clone()));
+    wanted.sort_by_cached_key(|(key, record)| (!manual.contains(key), record.endpoints.is_empty(), key.clone()));
     let mut room = SERVICE_QUOTA;
     wanted.into_iter().partition(|(key, record)| has_room(&mut room, key, record))
 }
 
 /// Keeps the endpoints at `held` addresses. A Kubernetes service stays without endpoints until the cluster withdraws it.
-fn with_local_endpoints(source: &str, offered: &[ExportedService], held: &BTreeSet<IpAddr>) -> Vec<ExportedService> {
+fn with_local_endpoints(source: &str, exported: &[ExportedService], held: &BTreeSet<IpAddr>) -> Vec<ExportedService> {
     let with_local_endpoints = |endpoint: &ServiceEndpoint| {
         let addresses: Vec<IpAddr> =
             endpoint.addresses.iter().copied().filter(|address| held.contains(address)).collect();
         let is_gone = addresses.is_empty() && !endpoint.addresses.is_empty();
         (!is_gone).then(|| ServiceEndpoint { addresses, ..endpoint.clone() })
     };
-    let left = offered.iter().map(|(key, record)| {
+    let left = exported.iter().map(|(key, record)| {
         let endpoints = record.endpoints.iter().filter_map(with_local_endpoints).collect();
         (key.clone(), ServiceRecord { endpoints, ..record.clone() })
     });
@@ -256,19 +256,19 @@ mod tests {
 
     #[test]
     fn the_quota_drops_empty_services_and_keeps_manual_exports() {
-        let offered = |number: usize, endpoints: usize| {
+        let exported = |number: usize, endpoints: usize| {
             let endpoint =
                 ServiceEndpoint { addresses: vec![[10, 32, 0, 2].into()], hostname: String::new(), ports: vec![80] };
             let key = ServiceKey { namespace: "default".to_owned(), name: format!("web-{number:04}") };
             let endpoints = vec![endpoint; endpoints];
             (key, ServiceRecord { since_s: 1, is_headless: false, ports: Vec::new(), endpoints })
         };
-        let (by_hand, served) = (offered(9999, 0), offered(9998, 1));
-        let few: Vec<ExportedService> = (0..9).map(|number| offered(number, 0)).collect();
+        let (manual, served) = (exported(9999, 0), exported(9998, 1));
+        let few: Vec<ExportedService> = (0..9).map(|number| exported(number, 0)).collect();
         assert!(fitting(few, &BTreeSet::new()).1.is_empty());
-        let many = (0..1000).map(|number| offered(number, 0)).chain([served.clone(), by_hand.clone()]);
-        let (published, unpublished) = fitting(many.collect(), &BTreeSet::from([&by_hand.0]));
-        assert!(published.contains_key(&by_hand.0) && published.contains_key(&served.0) && published.len() > 100);
+        let many = (0..1000).map(|number| exported(number, 0)).chain([served.clone(), manual.clone()]);
+        let (published, unpublished) = fitting(many.collect(), &BTreeSet::from([&manual.0]));
+        assert!(published.contains_key(&manual.0) && published.contains_key(&served.0) && published.len() > 100);
         assert_eq!(published.len() + unpublished.len(), 1002);
         let size: usize = published.iter().map(|(key, record)| published_size(key, record)).sum();
         assert!(size <= SERVICE_QUOTA, "peers accept all of it");
@@ -281,16 +281,16 @@ mod tests {
             hostname: String::new(),
             ports: vec![80],
         };
-        let offer = |endpoints| {
+        let export = |endpoints| {
             let key = ServiceKey { namespace: "default".to_owned(), name: "web".to_owned() };
             [(key, ServiceRecord { since_s: 1, is_headless: false, ports: Vec::new(), endpoints })]
         };
         let held = BTreeSet::from([IpAddr::from([10, 32, 0, 2])]);
-        let pods = offer(vec![endpoint(&[[10, 32, 0, 2]]), endpoint(&[[10, 32, 0, 3]])]);
-        assert_eq!(with_local_endpoints(HOST, &pods, &held), offer(vec![endpoint(&[[10, 32, 0, 2]])]));
+        let pods = export(vec![endpoint(&[[10, 32, 0, 2]]), endpoint(&[[10, 32, 0, 3]])]);
+        assert_eq!(with_local_endpoints(HOST, &pods, &held), export(vec![endpoint(&[[10, 32, 0, 2]])]));
         assert_eq!(with_local_endpoints(HOST, &pods, &BTreeSet::new()), []);
-        assert_eq!(with_local_endpoints("kubernetes", &pods, &BTreeSet::new()), offer(vec![]));
-        let host = offer(vec![endpoint(&[])]);
+        assert_eq!(with_local_endpoints("kubernetes", &pods, &BTreeSet::new()), export(vec![]));
+        let host = export(vec![endpoint(&[])]);
         assert_eq!(with_local_endpoints(HOST, &host, &BTreeSet::new()), host, "the host is there whatever its address");
     }
 }

@@ -142,9 +142,9 @@ impl Frontends {
 
 /// Drops the invalid and oversized parts of a node's exports.
 #[must_use]
-pub fn sanitize(offered: impl Iterator<Item = (ServiceKey, ServiceRecord)>) -> Vec<(ServiceKey, ServiceRecord)> {
+pub fn sanitize(exported: impl Iterator<Item = (ServiceKey, ServiceRecord)>) -> Vec<(ServiceKey, ServiceRecord)> {
     let mut room = SERVICE_QUOTA;
-    let fitting = offered.take_while(|(key, record)| has_room(&mut room, key, record));
+    let fitting = exported.take_while(|(key, record)| has_room(&mut room, key, record));
     let named = fitting.filter(|(key, _)| is_label(&key.namespace) && is_label(&key.name));
     let sanitize = named.map(|(key, mut record)| {
         record.ports.truncate(MAX_PORTS);
@@ -346,9 +346,9 @@ impl Service {
         };
         let of = |cluster: Option<&str>, plan: &mut addresses::Plan| {
             let [v4, v6] = plan.take(key, cluster);
-            let nobody = !answers(true, cluster) && !answers(false, cluster);
+            let has_no_endpoints = !answers(true, cluster) && !answers(false, cluster);
             // Without endpoints, a refused connection is clearer than a name that does not resolve.
-            let wanted = [(v4, nobody || answers(true, cluster)), (v6, answers(false, cluster))];
+            let wanted = [(v4, has_no_endpoints || answers(true, cluster)), (v6, answers(false, cluster))];
             wanted.into_iter().filter_map(|(address, is_wanted)| is_wanted.then_some(address)).collect::<Vec<_>>()
         };
         let all = of(None, plan);

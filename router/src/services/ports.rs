@@ -18,9 +18,9 @@ impl MergedPorts {
             let is_same_number = |known: &ServicePort| (known.protocol, known.port) == (port.protocol, port.port);
             let same_name = self.0.iter().position(|known| !known.name.is_empty() && known.name == port.name);
             let Some(index) = same_name.or_else(|| self.0.iter().position(is_same_number)) else {
-                let is_room = self.0.len() < MAX_PORTS;
-                self.0.extend(is_room.then(|| port.clone()));
-                return is_room.then(|| self.0.len() - 1);
+                let has_capacity = self.0.len() < MAX_PORTS;
+                self.0.extend(has_capacity.then(|| port.clone()));
+                return has_capacity.then(|| self.0.len() - 1);
             };
             let known = &self.0[index];
             if known != port {
@@ -37,10 +37,10 @@ impl MergedPorts {
 }
 
 /// Reorders an export's target ports by the indexes that [`MergedPorts::take`] returned.
-pub(super) fn rearranged(numbers: &[u16], places: &[Option<usize>]) -> Vec<u16> {
-    let length = places.iter().flatten().max().map_or(0, |last| last + 1);
+pub(super) fn rearranged(numbers: &[u16], indexes: &[Option<usize>]) -> Vec<u16> {
+    let length = indexes.iter().flatten().max().map_or(0, |last| last + 1);
     let mut ports = vec![0; length];
-    for (index, number) in places.iter().zip(numbers) {
+    for (index, number) in indexes.iter().zip(numbers) {
         if let Some(port) = index.and_then(|index| ports.get_mut(index)).filter(|port| **port == 0) {
             *port = *number;
         }

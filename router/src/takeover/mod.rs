@@ -21,7 +21,7 @@
 //! sessions are unaffected.
 
 #[doc(hidden)]
-pub mod decoders;
+pub mod fuzzing;
 mod notify;
 mod predecessor;
 mod successor;

@@ -14,12 +14,12 @@ pub fn notify_service_manager() {
 /// A service manager may accept messages only from the main process, so that process must name its successor.
 pub(super) fn set_main_pid(process: u32) {
     let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
-    if let Err(error) = tell(&name, process) {
+    if let Err(error) = send_main_pid(&name, process) {
         tracing::warn!(%error, socket = ?name, "failed to notify the service manager");
     }
 }
 
-fn tell(name: &OsStr, process: u32) -> io::Result<()> {
+fn send_main_pid(name: &OsStr, process: u32) -> io::Result<()> {
     let address = match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(name)?,
@@ -42,9 +42,9 @@ mod tests {
         let hidden = SocketAddr::from_abstract_name(&name).expect("a name");
         let managers = [UnixDatagram::bind(&path), UnixDatagram::bind_addr(&hidden)];
         for (manager, name) in managers.into_iter().zip([path.into_os_string(), format!("@{name}").into()]) {
-            tell(&name, 4711).expect("told");
+            send_main_pid(&name, 4711).expect("sent");
             let mut received = [0; 64];
-            let length = manager.expect("bound").recv(&mut received).expect("heard");
+            let length = manager.expect("bound").recv(&mut received).expect("received");
             assert_eq!(received[..length], *b"MAINPID=4711\nREADY=1\n");
         }
     }

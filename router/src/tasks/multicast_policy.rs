@@ -99,7 +99,7 @@ impl VerdictCache {
     async fn refresh(&mut self, controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<PolicyQuery>) {
         let Verdicts { links: exemptions, known, .. } = &mut self.verdicts;
         exemptions.retain(|link, _| links.contains_key(link));
-        known.retain(|question, _| links.contains_key(&question.link));
+        known.retain(|query, _| links.contains_key(&query.link));
         let Some(mut response) = fetch(controller, links, queries).await else { return };
         if response.revision != std::mem::replace(&mut self.revision, response.revision) {
             let all: Vec<PolicyQuery> = known.keys().copied().collect();
@@ -116,9 +116,9 @@ impl VerdictCache {
         // On overflow, evict the flows of the pod that has the most.
         while known.len() > MAX_CACHED_FLOWS {
             let mut counts = BTreeMap::<u32, usize>::new();
-            known.keys().for_each(|question| *counts.entry(question.link).or_default() += 1);
+            known.keys().for_each(|query| *counts.entry(query.link).or_default() += 1);
             let busiest = counts.into_iter().max_by_key(|(_, count)| *count).map(|(link, _)| link);
-            known.retain(|question, _| Some(question.link) != busiest);
+            known.retain(|query, _| Some(query.link) != busiest);
         }
     }
 }
@@ -132,15 +132,15 @@ struct Response {
 
 /// Returns `None` if the request fails.
 async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeSet<PolicyQuery>) -> Option<Response> {
-    let named = queries.into_iter().filter_map(|question| Some((question, links.get(&question.link)?.clone())));
+    let named = queries.into_iter().filter_map(|query| Some((query, links.get(&query.link)?.clone())));
     let (queries, names): (Vec<PolicyQuery>, Vec<String>) = named.take(MAX_BATCH).unzip();
-    let questions = queries.iter().zip(names).map(|(question, link)| MulticastQuery {
+    let questions = queries.iter().zip(names).map(|(query, link)| MulticastQuery {
         link,
-        receives: question.receives,
-        source: question.flow.source,
-        group: question.flow.group,
-        protocol: question.flow.service.map(|(protocol, _)| protocol),
-        port: question.flow.service.map(|(_, port)| port),
+        receives: query.receives,
+        source: query.flow.source,
+        group: query.flow.group,
+        protocol: query.flow.service.map(|(protocol, _)| protocol),
+        port: query.flow.service.map(|(_, port)| port),
     });
     let request = MulticastQueries { links: links.values().cloned().collect(), questions: questions.collect() };
     let client = Client::new(controller).with_timeout(REQUEST_TIMEOUT);

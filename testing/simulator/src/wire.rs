@@ -147,10 +147,10 @@ mod tests {
         let conditions = Conditions { latency: Duration::from_millis(50), loss: 5000, ..Conditions::default() };
         let (mut last, mut late) = (start, 0);
         for _ in 0..100 {
-            let passage = conditions.stream(&mut random, start, last, 100);
-            let arrives = passage.arrives.expect("a stream loses nothing");
-            assert!(arrives >= last && passage.bytes >= 164);
-            late += u32::from(passage.bytes > 164);
+            let delivery = conditions.stream(&mut random, start, last, 100);
+            let arrives = delivery.arrives.expect("a stream loses nothing");
+            assert!(arrives >= last && delivery.bytes >= 164);
+            late += u32::from(delivery.bytes > 164);
             last = arrives;
         }
         assert!((20..80).contains(&late) && last >= start + Duration::from_millis(250));
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_long_frame_costs_a_header_for_each_datagram() {
         let conditions = Conditions::default();
-        let passage = conditions.stream(&mut Random::new(1), Instant::now(), Instant::now(), 3000);
-        assert_eq!(passage.bytes, 3004 + 3 * DATAGRAM_OVERHEAD);
+        let delivery = conditions.stream(&mut Random::new(1), Instant::now(), Instant::now(), 3000);
+        assert_eq!(delivery.bytes, 3004 + 3 * DATAGRAM_OVERHEAD);
     }
 }

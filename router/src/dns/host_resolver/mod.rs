@@ -39,7 +39,7 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn start(config: &DnsConfig, dns: Arc<Dns>) -> io::Result<()> {
     let (domains, server) = (domains(config), server(config));
     let mut host = Host { dns, domains, server, configured: None, warning: String::new() };
-    thread::Builder::new().name("host-names".to_owned()).spawn(move || {
+    thread::Builder::new().name("host-resolver".to_owned()).spawn(move || {
         let started = Instant::now();
         while !host.is_listening() && started.elapsed() < POLL_INTERVAL {
             thread::sleep(STARTUP_POLL_INTERVAL);

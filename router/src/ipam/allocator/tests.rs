@@ -63,7 +63,7 @@ async fn a_replaced_node_without_an_address_can_exit() {
     allocator.lend().await.expect("lent").give_up();
     while events.recv().await.is_some() {}
     let asks = crate::node::lease_own_address(allocator);
-    assert!(tokio::time::timeout(Duration::from_millis(10), asks).await.is_err(), "somebody leased an address");
+    assert!(tokio::time::timeout(Duration::from_millis(10), asks).await.is_err(), "an address was leased");
 }
 
 #[test]

@@ -100,7 +100,7 @@ mod tests {
         history.push(|number| number * 10);
         assert!(history.kept().eq(&[50, 60, 70]));
         assert_eq!((history.first(), history.next()), (5, 8));
-        assert_eq!(History::after(2, vec![1, 2, 3], 0).first(), 0, "whatever it was told");
+        assert_eq!(History::after(2, vec![1, 2, 3], 0).first(), 0, "an inconsistent number is corrected");
     }
 
     #[test]

@@ -4,12 +4,13 @@
 //! so their lock is never contended.
 
 pub mod history;
-pub mod parts;
+pub mod transfers;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
 
+pub use crate::compat::event_names::*;
 use history::{History, Since};
 
 /// Maximum entries per read.

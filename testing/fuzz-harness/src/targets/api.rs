@@ -9,7 +9,7 @@ use meshwork_api::model::{
     Peers, Status, Target as TargetModel, VersionInfo,
 };
 use meshwork_gossip::limits::{MAX_KEY, MAX_VALUE};
-use meshwork_router::api::decoders::{lease_request, watches};
+use meshwork_router::api::fuzzing::{lease_request, watches};
 use meshwork_wire::frame;
 use meshwork_wire::record::{PodKey, PodRecord};
 use serde::Serialize;

@@ -150,20 +150,20 @@ fn link_pair(nodes: &mut [Gossip], one: usize, other: usize, now: Instant) {
 }
 
 /// Runs the nodes for two seconds and returns each frame with its sender.
-fn talk(nodes: &mut [Gossip], now: &mut Instant) -> Vec<(usize, Vec<u8>)> {
-    let mut said = Vec::new();
+fn exchange(nodes: &mut [Gossip], now: &mut Instant) -> Vec<(usize, Vec<u8>)> {
+    let mut sent = Vec::new();
     for _ in 0..20 {
         *now += Duration::from_millis(100);
-        for speaker in 0..nodes.len() {
-            nodes[speaker].handle_timeout(*now);
-            while let Some(transmit) = nodes[speaker].poll_transmit() {
+        for sender_index in 0..nodes.len() {
+            nodes[sender_index].handle_timeout(*now);
+            while let Some(transmit) = nodes[sender_index].poll_transmit() {
                 let listener = (0..nodes.len()).find(|number| id(*number) == transmit.to).expect("one of them");
-                nodes[listener].receive(*now, id(speaker), &transmit.frame).expect("honest nodes behave");
-                said.push((speaker, transmit.frame));
+                nodes[listener].receive(*now, id(sender_index), &transmit.frame).expect("honest nodes behave");
+                sent.push((sender_index, transmit.frame));
             }
         }
     }
-    said
+    sent
 }
 
 /// Records all frames exchanged by a chain of four nodes.
@@ -173,13 +173,13 @@ fn conversation() -> Vec<(usize, Vec<u8>)> {
     link_pair(&mut nodes, 0, 1, now);
     link_pair(&mut nodes, 1, 2, now);
     link_pair(&mut nodes, 2, 3, now);
-    let mut said = talk(&mut nodes, &mut now);
+    let mut sent = exchange(&mut nodes, &mut now);
     for (number, node) in nodes.iter_mut().enumerate() {
         node.send(now, id((number + 2) % 4), 1, b"a message".to_vec());
         content::publish(node, now, 41).expect("it fits");
     }
-    said.extend(talk(&mut nodes, &mut now));
-    said
+    sent.extend(exchange(&mut nodes, &mut now));
+    sent
 }
 
 /// Records a neighbour that has a later incarnation of this node and then publishes a change.
@@ -187,7 +187,7 @@ fn recovery() -> Vec<u8> {
     let mut now = Instant::now();
     let mut nodes: Vec<Gossip> = [(0, 9), (1, 1)].map(|(number, run)| member(number, run, now)).into();
     link_pair(&mut nodes, 0, 1, now);
-    talk(&mut nodes, &mut now);
+    exchange(&mut nodes, &mut now);
     // Re-establish the link so that the neighbour receives this node's hello.
     let (mut neighbour, mut node, mut steps) = (nodes.remove(1), Node::new(), vec![5, 0]);
     node.link(1);
@@ -228,18 +228,18 @@ fn kinds() -> BTreeMap<u8, Vec<u8>> {
 
 /// Builds an input in which deltas are announced and pulled, as on a busy link.
 fn inquiry() -> Vec<u8> {
-    let said = conversation();
-    let heard = said.iter().filter(|(speaker, _)| *speaker == 1).map(|(_, frame)| frame);
-    let steps = heard.flat_map(|frame| asked(frame).map_or_else(|| vec![frame.clone()], Vec::from));
+    let sent = conversation();
+    let received = sent.iter().filter(|(sender_index, _)| *sender_index == 1).map(|(_, frame)| frame);
+    let steps = received.flat_map(|frame| asked(frame).map_or_else(|| vec![frame.clone()], Vec::from));
     // Stay within the input size limit.
     steps.take(30).flat_map(|frame| of_kind(0, &part(&frame))).collect()
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let said = conversation();
+    let sent = conversation();
     let step = |kind: u8, frame: &[u8]| of_kind(kind, &part(frame));
-    let heard = said.iter().filter(|(speaker, _)| *speaker == 1);
-    let whole: Vec<Vec<u8>> = heard.map(|(_, frame)| step(0, frame)).collect();
+    let received = sent.iter().filter(|(sender_index, _)| *sender_index == 1);
+    let whole: Vec<Vec<u8>> = received.map(|(_, frame)| step(0, frame)).collect();
     let kinds = kinds();
     let alone = kinds.values().flat_map(|frame| [step(0, frame), step(2, frame)]);
     let timed = kinds.values().flat_map(|frame| [step(3, frame), vec![4, 30]].concat()).collect();

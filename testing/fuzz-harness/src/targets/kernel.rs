@@ -12,8 +12,8 @@ const COUNTED: &[u8] = include_bytes!("../../../../crates/sys/tests/data/counter
 const SEQUENCE: u32 = 1;
 
 pub(super) fn netlink(bytes: &[u8]) {
-    let told = answers(bytes, SEQUENCE) + notices(bytes);
-    assert!(told <= bytes.len() / 8, "a message has a header");
+    let decoded = answers(bytes, SEQUENCE) + notices(bytes);
+    assert!(decoded <= bytes.len() / 8, "a message has a header");
 }
 
 /// The messages of the listing, a few at a time.

@@ -76,10 +76,10 @@ pub(super) fn control(bytes: &[u8]) {
         }
         _ => {
             let code = u32::from(input.byte());
-            let (referral, _) = closed(code, input.0, &IDENTITIES[0], &TAG);
+            let (redirect, _) = closed(code, input.0, &IDENTITIES[0], &TAG);
             let few = |endpoints: usize| endpoints <= MAX_REDIRECT_ENDPOINTS;
-            assert!(referral.is_none_or(|referral| {
-                referral.0.len() <= MAX_REDIRECT_PEERS && referral.0.iter().all(|(_, endpoints)| few(endpoints.len()))
+            assert!(redirect.is_none_or(|redirect| {
+                redirect.0.len() <= MAX_REDIRECT_PEERS && redirect.0.iter().all(|(_, endpoints)| few(endpoints.len()))
             }));
         }
     }

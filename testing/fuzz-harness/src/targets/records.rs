@@ -92,11 +92,11 @@ fn of_clusters() -> [Vec<u8>; 4] {
     let vouchers = vec![Authenticator { key_id: [1; 4], mac: [2; 16] }];
     let services = vec!["10.96.0.0/12".parse().expect("a range")];
     let affiliation = AffiliationRecord { uid: "u".to_owned(), services, vouchers: vouchers.clone() };
-    let cut_off = RevocationRecord { revision: 3, is_cut: true, vouchers };
+    let revocation = RevocationRecord { revision: 3, is_cut: true, vouchers };
     [
         of_kind(10, &frame::encode(&key)),
         of_kind(11, &frame::encode(&service)),
         of_kind(14, &frame::encode(&affiliation)),
-        of_kind(15, &frame::encode(&cut_off)),
+        of_kind(15, &frame::encode(&revocation)),
     ]
 }

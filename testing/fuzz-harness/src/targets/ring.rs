@@ -279,13 +279,13 @@ fn agreement() -> Vec<u8> {
     let seeds = [&[7, 3][..], &part(&frame::encode(&named([1, 2]))), &part(&frame::encode(&others.to_vec()))].concat();
     let ballot = Ballot { round: 1, writer: id(0) };
     let say = |word| [&[0, 0][..], &part(&frame::encode(&Message::Agree { seeds: [0; 16], word }))].concat();
-    let (promise, rival) = (PaxosMessage::Promise { ballot, cast: None }, Ballot { round: 9, writer: id(1) });
+    let (promise, competing) = (PaxosMessage::Promise { ballot, cast: None }, Ballot { round: 9, writer: id(1) });
     let time = [3, 200];
     let words = [
         promise,
         PaxosMessage::Voted(ballot),
-        PaxosMessage::Canvass(rival),
-        PaxosMessage::Propose { ballot: rival, first: first(1) },
+        PaxosMessage::Canvass(competing),
+        PaxosMessage::Propose { ballot: competing, first: first(1) },
     ];
     [&seeds[..], &time, &time, &words.map(say).concat(), &say(PaxosMessage::Decided(first(0))), &time].concat()
 }

@@ -1,6 +1,6 @@
 //! State passed between daemons during a takeover.
 
-use meshwork_router::takeover::decoders::{is_understood, words};
+use meshwork_router::takeover::fuzzing::{is_understood, words};
 use meshwork_tunnel::decoders::{Ear, resume};
 
 use crate::input::{Input, of_kind};

@@ -51,7 +51,7 @@ pub(super) fn datagram_seeds() -> Vec<Vec<u8>> {
     let question = [1, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0];
     let answer = [2, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0];
     let raw = [&[0][..], &part(&call), &[0]].concat();
-    let vouched = [&[1][..], &part(&call[..call.len() - 32]), &[0]].concat();
+    let authenticated = [&[1][..], &part(&call[..call.len() - 32]), &[0]].concat();
     let packet = sealed(4, &udp(40));
     let moved = [&packet[..packet.len() - 1], &[2, 4, 100], &packet].concat();
     // An all-zero ML-KEM public key, which is valid, in two halves.
@@ -70,13 +70,13 @@ pub(super) fn datagram_seeds() -> Vec<Vec<u8>> {
     let (front, back) = whole.split_at(30);
     // One recipient's part of a relay fan-out, and a forged fan-out packet for two recipients.
     let divided = [&[2, 11, 2][..], &part(&whole), &[0]].concat();
-    let joint = [&[0][..], &part(&[&[10, 1, 2, 3][..], &[7; 200]].concat()), &[1]].concat();
+    let fanout = [&[0][..], &part(&[&[10, 1, 2, 3][..], &[7; 200]].concat()), &[1]].concat();
     vec![
-        [divided, joint].concat(),
+        [divided, fanout].concat(),
         [&words[..], &relayed].concat(),
         [piece(0, front), piece(0x12, back)].concat(),
         raw,
-        vouched,
+        authenticated,
         packet,
         moved,
         sealed(5, &question),

@@ -77,10 +77,10 @@ fn make() -> Result<u32> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut keeper = command.spawn().context("cannot run unshare; install util-linux")?;
     if !says_ready(&mut keeper)? {
-        let mut said = String::new();
-        keeper.stderr.take().map_or(Ok(0), |mut errors| errors.read_to_string(&mut said))?;
+        let mut printed = String::new();
+        keeper.stderr.take().map_or(Ok(0), |mut errors| errors.read_to_string(&mut printed))?;
         keeper.wait()?;
-        bail!("{REFUSED} ({})", said.trim());
+        bail!("{REFUSED} ({})", printed.trim());
     }
     record(keeper.id())?;
     Ok(keeper.id())
@@ -88,8 +88,8 @@ fn make() -> Result<u32> {
 
 fn says_ready(keeper: &mut Child) -> Result<bool> {
     let mut line = String::new();
-    if let Some(said) = keeper.stdout.take() {
-        BufReader::new(said).read_line(&mut line)?;
+    if let Some(printed) = keeper.stdout.take() {
+        BufReader::new(printed).read_line(&mut line)?;
     }
     Ok(line.trim() == READY)
 }

@@ -52,6 +52,6 @@ pub fn run(name: &str, hosts: u16, seed: u64, duration: Duration, keep: bool) ->
 fn inject(lab: &Lab, schedule: &[Fault]) -> Result<Duration> {
     let mut faults = Faults::new(lab);
     faults.carry_out(schedule)?;
-    faults.mend()?;
+    faults.repair()?;
     faults.wait_until_whole(RECOVERY_TIMEOUT)
 }

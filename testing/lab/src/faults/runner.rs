@@ -98,7 +98,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// A failed DEL may already have removed the link, so [`Self::mend`] repeats it, as a container runtime would.
+    /// A failed DEL may already have removed the link, so [`Self::repair`] repeats it, as a container runtime would.
     fn delete_pod(&mut self, host: u16, name: &str) -> Result<()> {
         let key = (host, name.to_owned());
         let Some(pod) = self.pods.remove(&key) else { return Ok(()) };
@@ -114,7 +114,7 @@ impl<'a> Faults<'a> {
     ///
     /// # Errors
     /// If a lab operation fails.
-    pub fn mend(&mut self) -> Result<()> {
+    pub fn repair(&mut self) -> Result<()> {
         say!("            repair all faults");
         self.lab.heal()?;
         while let Some(host) = self.lossy.pop_first() {

@@ -90,14 +90,14 @@ impl Host {
 
     /// Returns the namespace attached to the fabric: the NAT gateway, or else the host.
     pub(crate) fn outermost(&self) -> Namespace {
-        self.translator().unwrap_or_else(|| self.namespace.clone())
+        self.nat_gateway().unwrap_or_else(|| self.namespace.clone())
     }
 
     /// Returns the host's NAT gateway, if any.
     #[must_use]
-    pub fn translator(&self) -> Option<Namespace> {
-        let translator = Namespace::existing(self.lab.nat(self.number));
-        translator.path().exists().then_some(translator)
+    pub fn nat_gateway(&self) -> Option<Namespace> {
+        let nat_gateway = Namespace::existing(self.lab.nat(self.number));
+        nat_gateway.path().exists().then_some(nat_gateway)
     }
 
     /// Returns the directory with the host's files.
@@ -402,11 +402,11 @@ impl Host {
 
     /// Connects the host to the fabric, through its NAT gateway if it has one.
     pub(crate) fn attach(&self, fabric: &Fabric) -> Result<()> {
-        match self.translator() {
+        match self.nat_gateway() {
             None => fabric.attach(self.number, &self.namespace),
-            Some(translator) => {
-                fabric.attach(self.number, &translator)?;
-                nat::attach(&translator, &self.namespace)
+            Some(nat_gateway) => {
+                fabric.attach(self.number, &nat_gateway)?;
+                nat::attach(&nat_gateway, &self.namespace)
             }
         }
     }

@@ -25,8 +25,8 @@ impl Lab {
         self.unplug(host)?;
         let link = self.link_of(number)?;
         Namespace::create(host.namespace().name().to_owned())?;
-        if let Some(translator) = host.translator() {
-            return nat::attach(&translator, host.namespace());
+        if let Some(nat_gateway) = host.nat_gateway() {
+            return nat::attach(&nat_gateway, host.namespace());
         }
         Link::default().write(&host.directory())?;
         self.fabric().attach(host.number(), host.namespace())?;
@@ -39,8 +39,8 @@ impl Lab {
         let pods = host.pod_names()?.into_iter().map(|pod| self.name().pod(host.number(), &pod));
         let namespaces: Vec<_> = pods.chain([own]).collect();
         cleanup::kill_processes_in(&namespaces)?;
-        match host.translator() {
-            Some(translator) => nat::detach(&translator)?,
+        match host.nat_gateway() {
+            Some(nat_gateway) => nat::detach(&nat_gateway)?,
             None => self.splice(host).remove_link()?,
         }
         for namespace in namespaces {

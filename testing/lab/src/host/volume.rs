@@ -13,7 +13,7 @@ use crate::net::topology::LabName;
 /// The file that fills the disk.
 const FILLER: &str = "filler";
 /// Write sizes: whole blocks, then single bytes.
-const PIECES: [usize; 2] = [4096, 1];
+const WRITE_SIZES: [usize; 2] = [4096, 1];
 
 impl Host {
     /// Mounts a new file system of `mebibytes` as the state directory. Call this before the daemon first starts.
@@ -38,7 +38,7 @@ impl Host {
         let path = self.state().join(FILLER);
         let failed = || Error::io(format!("fill the disk with {}", path.display()));
         let mut filler = File::create(&path).map_err(failed())?;
-        for piece in PIECES {
+        for piece in WRITE_SIZES {
             loop {
                 match filler.write_all(&vec![0; piece]).and_then(|()| filler.sync_data()) {
                     Ok(()) => {}
@@ -74,7 +74,7 @@ impl Host {
     ///
     /// # Errors
     /// If the daemon is running or the mount fails.
-    pub fn mend_disk(&self) -> Result<()> {
+    pub fn repair_disk(&self) -> Result<()> {
         self.exec([Path::new("umount"), &self.state()])?;
         // fsck exits with 1 after correcting errors.
         self.namespace().output([Path::new("fsck.ext4"), Path::new("-fp"), &self.image()])?;

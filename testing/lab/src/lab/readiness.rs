@@ -60,10 +60,10 @@ fn owners(host: &Host) -> Result<Owners> {
 
 /// Returns why a host is not yet connected to `others` peers.
 fn missing_on(host: &Host, others: usize) -> Option<String> {
-    look(host, others).unwrap_or_else(|error| Some(error.to_string()))
+    poll(host, others).unwrap_or_else(|error| Some(error.to_string()))
 }
 
-fn look(host: &Host, others: usize) -> Result<Option<String>> {
+fn poll(host: &Host, others: usize) -> Result<Option<String>> {
     let status: Status = host.get("/v1/status")?;
     if !status.ready {
         return Ok(Some(format!("not ready: {}", status.reasons.join(", "))));

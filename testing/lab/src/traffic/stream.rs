@@ -14,7 +14,7 @@ use crate::wait::{Progress, eventually};
 /// Block size: several full-size packets.
 const BLOCK: usize = 8 << 10;
 /// Interval between blocks: fine enough to measure stalls, with negligible load.
-const PACE: Duration = Duration::from_millis(10);
+const SEND_INTERVAL: Duration = Duration::from_millis(10);
 /// A stream that stalls for this long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -128,7 +128,7 @@ fn write(mut stream: TcpStream, ending: &AtomicBool) -> std::io::Result<u64> {
     while !ending.load(Relaxed) {
         stream.write_all(&block(blocks))?;
         blocks += 1;
-        thread::sleep(PACE);
+        thread::sleep(SEND_INTERVAL);
     }
     stream.shutdown(Shutdown::Write)?;
     Ok(blocks)

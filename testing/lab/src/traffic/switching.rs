@@ -46,8 +46,8 @@ pub fn under_traffic(
 }
 
 fn switch_and_revert(host: &Host, peer: &Host, to: &Pod) -> Result<u32> {
-    for (verb, kind) in [("seal", PathKind::Direct), ("unseal", PathKind::Vxlan)] {
-        host.meshctl(&[verb, &peer.number().to_string()])?;
+    for (subcommand, kind) in [("seal", PathKind::Direct), ("unseal", PathKind::Vxlan)] {
+        host.meshctl(&[subcommand, &peer.number().to_string()])?;
         wait_for(host, peer, to, kind)?;
         thread::sleep(DWELL_TIME);
     }

@@ -81,11 +81,11 @@ fn dig(place: &Namespace, words: &[&str]) -> BTreeSet<String> {
 
 /// Waits for the one address of a name.
 fn address(place: &Namespace, name: &str, kind: &str) -> IpAddr {
-    let look = || match dig(place, &[name, kind]).first().and_then(|reported| reported.parse().ok()) {
+    let poll = || match dig(place, &[name, kind]).first().and_then(|reported| reported.parse().ok()) {
         Some(address) => Ok(Progress::Done(address)),
         None => Ok(Progress::Missing(format!("an address at {}", place.name()))),
     };
-    eventually(DEADLINE, name, look).unwrap()
+    eventually(DEADLINE, name, poll).unwrap()
 }
 
 /// The exit code of `curl`, with the server's name and the client address that it saw.

@@ -116,7 +116,7 @@ type LinkAges = [Vec<(String, f64)>; 2];
 fn start_pair(lab: &Lab) -> (Vec<Pod>, LinkAges) {
     let (seed, original) = (lab.host(1), lab.host(2));
     let pods: Vec<Pod> = [seed, original].map(start_with_a_pod).into();
-    wait_until("pods that talk", || can_ping(&pods[0], &pods[1]));
+    wait_until("pod connectivity", || can_ping(&pods[0], &pods[1]));
     let links = [established(seed), established(original)];
     assert_eq!(links.each_ref().map(Vec::len), [1, 1]);
     (pods, links)

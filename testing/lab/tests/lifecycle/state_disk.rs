@@ -40,7 +40,7 @@ fn a_disk_that_became_read_only_refuses_pods_until_it_is_writable() {
     node.start().unwrap();
     assert_eq!(node.wait_for_exit(DEADLINE).unwrap().code(), Some(1));
     assert!(node.log_tail().contains("is read-only"), "{}", node.log_tail());
-    node.mend_disk().unwrap();
+    node.repair_disk().unwrap();
     node.start().unwrap();
     lab.wait_until_ready(DEADLINE).unwrap();
     node.pod("later").unwrap();
@@ -121,7 +121,7 @@ fn assert_leases_are_durable(lab: &Lab, pods: &[Pod; 2]) {
     lab.wait_until_ready(DEADLINE).unwrap();
     assert_eq!(leases(node), held);
     figure(format_args!("{held} of {held} leases still held by the next daemon"));
-    eventually(DEADLINE, "pods that talk", || {
+    eventually(DEADLINE, "pod connectivity", || {
         Ok(if answers(pods) { Progress::Done(()) } else { Progress::Missing("an answer".into()) })
     })
     .unwrap();

@@ -144,8 +144,8 @@ fn secrets_are_read_again(host: &Host, events: &Stream) {
 fn operator_commands_are_logged(host: &Host, events: &Stream) {
     let after = events.lines().len();
     // An unused address (RFC 5737). Adding it twice must log one event.
-    for verb in ["connect", "connect", "forget"] {
-        host.meshctl(&[verb, "192.0.2.9"]).unwrap();
+    for subcommand in ["connect", "connect", "forget"] {
+        host.meshctl(&[subcommand, "192.0.2.9"]).unwrap();
     }
     let (added, place) = events.kind(after, "target_added", "192.0.2.9:6783");
     assert_eq!(added["target"], "192.0.2.9:6783");

@@ -16,10 +16,10 @@ fn a_mesh_recovers_from_random_faults() {
     let mut faults = Faults::new(&lab);
     let schedule = faults::schedule(seed, HOSTS, DURATION);
     faults.carry_out(&schedule).unwrap();
-    faults.mend().unwrap();
-    let mended = faults.wait_until_whole(RECOVERY_TIMEOUT).unwrap();
+    faults.repair().unwrap();
+    let recovery_time = faults.wait_until_whole(RECOVERY_TIMEOUT).unwrap();
     figure(format_args!("{} faults survived, {} pods live, nothing left over", schedule.len(), faults.pods()));
-    took("mesh recovered after the last fault", mended);
+    took("mesh recovered after the last fault", recovery_time);
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn a_pod_deleted_while_its_daemon_is_down_leaves_nothing() {
     let actions = [add("kept"), add("deleted"), Action::Kill(2), Action::DeletePod(2, "deleted".into())];
     let mut faults = Faults::new(&lab);
     faults.carry_out(&actions.map(|action| Fault { at: Duration::ZERO, action })).unwrap();
-    faults.mend().unwrap();
+    faults.repair().unwrap();
     faults.wait_until_whole(RECOVERY_TIMEOUT).unwrap();
     assert_eq!(faults.pods(), 1);
 }

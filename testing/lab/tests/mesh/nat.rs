@@ -25,14 +25,14 @@ fn full_cone_nat_does_not_filter_and_restricted_nat_filters_by_address() {
         let (inside, [one, other]) = sockets(&lab);
         let outer = at(lab.host(3), PORT);
         inside.send_to(b"opens", at(lab.host(1), PORT)).unwrap();
-        let mut heard = [0; 16];
-        one.recv(&mut heard).unwrap();
+        let mut received = [0; 16];
+        one.recv(&mut received).unwrap();
         let elsewhere = lab.host(1).namespace().run(|| UdpSocket::bind(("0.0.0.0", PORT + 1))).unwrap().unwrap();
         elsewhere.send_to(b"port", outer).unwrap();
-        assert_eq!(inside.recv(&mut heard).unwrap(), 4, "{kind:?}: from another port");
+        assert_eq!(inside.recv(&mut received).unwrap(), 4, "{kind:?}: from another port");
         other.send_to(b"stranger", outer).unwrap();
         inside.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        assert_eq!(inside.recv(&mut heard).is_ok(), kind == Nat::FullCone, "{kind:?}: from a stranger");
+        assert_eq!(inside.recv(&mut received).is_ok(), kind == Nat::FullCone, "{kind:?}: from a stranger");
     }
 }
 

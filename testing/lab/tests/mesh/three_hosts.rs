@@ -55,11 +55,11 @@ fn assert_reports_full_mesh(host: &Host) {
     let shares: f64 = ipam.peers.iter().map(|peer| peer.share).sum();
     assert!((shares - 1.0).abs() < 1e-6, "the whole range is owned: {ipam:?}");
 
-    for verb in ["status", "peers", "connections", "paths", "ipam"] {
-        let printed = host.meshctl(&[verb]).unwrap();
-        assert!(!printed.trim().is_empty(), "{verb}");
-        let json = host.meshctl(&[verb, "-o", "json"]).unwrap();
-        assert!(json.trim_start().starts_with('{'), "{verb}: {json}");
+    for subcommand in ["status", "peers", "connections", "paths", "ipam"] {
+        let printed = host.meshctl(&[subcommand]).unwrap();
+        assert!(!printed.trim().is_empty(), "{subcommand}");
+        let json = host.meshctl(&[subcommand, "-o", "json"]).unwrap();
+        assert!(json.trim_start().starts_with('{'), "{subcommand}: {json}");
     }
 }
 

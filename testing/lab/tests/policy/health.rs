@@ -60,8 +60,8 @@ fn reports(host: &Host, fault: &str) {
 }
 
 fn wait_for(host: &Host, what: &str, condition: impl Fn(&Status) -> bool) {
-    let look = |status: Status| {
+    let progress = |status: Status| {
         if condition(&status) { Progress::Done(()) } else { Progress::Missing(status.reasons.join("; ")) }
     };
-    eventually(DEADLINE, what, || host.get("/v1/status").map(look)).unwrap();
+    eventually(DEADLINE, what, || host.get("/v1/status").map(progress)).unwrap();
 }

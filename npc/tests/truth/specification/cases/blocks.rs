@@ -42,5 +42,5 @@ pub(super) fn cases(addresses: &Addresses<'_>) -> Vec<Case> {
 }
 
 fn listed(name: &str, list: &[Value]) -> Vec<Case> {
-    Case::both_ways(&titled("block", name), |way| [isolate(way, all(), &[peers(way, list)])])
+    Case::both_directions(&titled("block", name), |direction| [isolate(direction, all(), &[peers(direction, list)])])
 }

@@ -3,22 +3,23 @@
 use serde_json::{Value, json};
 
 use super::objects::{
-    EVERYWHERE, Way, act, act_at, all, cluster_policy, cluster_policy_of, every_pod_of, expression, labelled, name,
-    number, range,
+    Direction, EVERYWHERE, act, act_at, all, cluster_policy, cluster_policy_of, every_pod_of, expression, labelled,
+    name, number, range,
 };
 use super::world::Addresses;
 use super::{Case, titled};
 
 pub(super) fn cases(addresses: &Addresses<'_>) -> Vec<Case> {
-    let both_ways = bad_peers().into_iter().flat_map(|(name, peer)| {
-        Case::both_ways(&format!("not understood: {name}"), move |way| actions(way, &peer)).into_iter()
+    let both_directions = bad_peers().into_iter().flat_map(|(name, peer)| {
+        Case::both_directions(&format!("not understood: {name}"), move |direction| actions(direction, &peer))
+            .into_iter()
     });
-    let one_way = bad_peers_in().into_iter().map(|(name, peer)| (Way::In, name, peer));
-    let other_way = bad_peers_out(addresses).into_iter().map(|(name, peer)| (Way::Out, name, peer));
-    let of_one_way = one_way.chain(other_way).map(|(way, name, peer)| {
-        Case::new(format!("{}, {}", titled("not understood", name), way.rules()), actions(way, &peer))
+    let one_way = bad_peers_in().into_iter().map(|(name, peer)| (Direction::In, name, peer));
+    let other_way = bad_peers_out(addresses).into_iter().map(|(name, peer)| (Direction::Out, name, peer));
+    let of_one_way = one_way.chain(other_way).map(|(direction, name, peer)| {
+        Case::new(format!("{}, {}", titled("not understood", name), direction.rules()), actions(direction, &peer))
     });
-    both_ways.chain(of_one_way).chain(bad_protocols()).chain(bad_rules()).chain(bad_policies()).collect()
+    both_directions.chain(of_one_way).chain(bad_protocols()).chain(bad_rules()).chain(bad_policies()).collect()
 }
 
 fn subject(pod: &str) -> Value {
@@ -26,13 +27,13 @@ fn subject(pod: &str) -> Value {
 }
 
 /// Uses the peer, next to a valid one, in an Accept rule for pods `a`, Deny for `b` and Pass for `c`.
-fn actions(way: Way, peer: &Value) -> Vec<Value> {
+fn actions(direction: Direction, peer: &Value) -> Vec<Value> {
     let (y, everyone) = (every_pod_of(labelled("ns", "y")), every_pod_of(all()));
-    let rule = |action| act(action, way, &[y.clone(), peer.clone()]);
+    let rule = |action| act(action, direction, &[y.clone(), peer.clone()]);
     vec![
-        cluster_policy("Admin", 1, subject("a"), way, &[rule("Accept"), act("Deny", way, &[everyone])]),
-        cluster_policy("Admin", 2, subject("b"), way, &[rule("Deny")]),
-        cluster_policy("Baseline", 3, subject("c"), way, &[rule("Pass")]),
+        cluster_policy("Admin", 1, subject("a"), direction, &[rule("Accept"), act("Deny", direction, &[everyone])]),
+        cluster_policy("Admin", 2, subject("b"), direction, &[rule("Deny")]),
+        cluster_policy("Baseline", 3, subject("c"), direction, &[rule("Pass")]),
     ]
 }
 
@@ -76,7 +77,7 @@ fn bad_protocols() -> Vec<Case> {
     .into_iter()
     .flat_map(|(name, protocol)| {
         let peers = [every_pod_of(labelled("ns", "y"))];
-        ruled(name, |way, action| act_at(action, way, &peers, std::slice::from_ref(&protocol)))
+        ruled(name, |direction, action| act_at(action, direction, &peers, std::slice::from_ref(&protocol)))
     })
     .collect()
 }
@@ -84,16 +85,16 @@ fn bad_protocols() -> Vec<Case> {
 fn bad_rules() -> Vec<Case> {
     let y = || every_pod_of(labelled("ns", "y"));
     let rules = [
-        ruled("no peers", |way, action| act(action, way, &[])),
-        ruled("no protocols", move |way, action| act_at(action, way, &[y()], &[])),
+        ruled("no peers", |direction, action| act(action, direction, &[])),
+        ruled("no protocols", move |direction, action| act_at(action, direction, &[y()], &[])),
         ruled(
             "an unknown field of a rule",
-            move |way, action| json!({ "action": action, way.peers(): [y()], "schedule": "nightly" }),
+            move |direction, action| json!({ "action": action, direction.peers(): [y()], "schedule": "nightly" }),
         ),
         vec![
             Case::new(
                 "open: not understood: an unknown action",
-                [cluster_policy("Admin", 1, subject("a"), Way::In, &[act("Log", Way::In, &[y()])])],
+                [cluster_policy("Admin", 1, subject("a"), Direction::In, &[act("Log", Direction::In, &[y()])])],
             ),
             Case::new(
                 "open: not understood: the name of a port on networks",
@@ -101,8 +102,8 @@ fn bad_rules() -> Vec<Case> {
                     "Admin",
                     1,
                     subject("a"),
-                    Way::Out,
-                    &[act_at("Deny", Way::Out, &[json!({ "networks": EVERYWHERE })], &[name("web")])],
+                    Direction::Out,
+                    &[act_at("Deny", Direction::Out, &[json!({ "networks": EVERYWHERE })], &[name("web")])],
                 )],
             ),
         ],
@@ -111,12 +112,12 @@ fn bad_rules() -> Vec<Case> {
 }
 
 /// A bad rule to accept for the pods `a`, and one to deny for `b`.
-fn ruled(name: &str, rule: impl Fn(Way, &str) -> Value) -> Vec<Case> {
-    Case::both_ways(&format!("open: not understood: {name}"), |way| {
-        let rest = act("Deny", way, &[every_pod_of(all())]);
+fn ruled(name: &str, rule: impl Fn(Direction, &str) -> Value) -> Vec<Case> {
+    Case::both_directions(&format!("open: not understood: {name}"), |direction| {
+        let rest = act("Deny", direction, &[every_pod_of(all())]);
         [
-            cluster_policy("Admin", 1, subject("a"), way, &[rule(way, "Accept"), rest]),
-            cluster_policy("Admin", 2, subject("b"), way, &[rule(way, "Deny")]),
+            cluster_policy("Admin", 1, subject("a"), direction, &[rule(direction, "Accept"), rest]),
+            cluster_policy("Admin", 2, subject("b"), direction, &[rule(direction, "Deny")]),
         ]
     })
 }
@@ -125,8 +126,8 @@ fn bad_policies() -> Vec<Case> {
     let spec = |field: &str, value: Value| {
         let mut spec = json!({
             "tier": "Admin", "priority": 5, "subject": subject("a"),
-            "ingress": [act("Accept", Way::In, &[every_pod_of(labelled("ns", "y"))])],
-            "egress": [act("Deny", Way::Out, &[every_pod_of(labelled("ns", "y"))])],
+            "ingress": [act("Accept", Direction::In, &[every_pod_of(labelled("ns", "y"))])],
+            "egress": [act("Deny", Direction::Out, &[every_pod_of(labelled("ns", "y"))])],
         });
         spec[field] = value;
         cluster_policy_of(spec)

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use super::Case;
 use super::objects::{
-    EVERYWHERE, Way, act, all, around, cluster_policy, every_pod_of, expression, labelled, networks, only, some_pods_of,
+    Direction, EVERYWHERE, act, all, around, cluster_policy, every_pod_of, expression, labelled, networks, only,
+    some_pods_of,
 };
 use super::world::{Addresses, STRANGERS};
 
@@ -12,30 +13,34 @@ pub(super) fn cases(addresses: &Addresses<'_>) -> Vec<Case> {
     let of_pods = pods().into_iter().flat_map(|(name, peers)| {
         let accepted = peers.clone();
         [
-            Case::both_ways(&format!("to deny {name}"), move |way| [admin(way, &[act("Deny", way, &peers)])]),
-            Case::both_ways(&format!("to accept only {name}"), move |way| [accept_only(way, &accepted)]),
+            Case::both_directions(&format!("to deny {name}"), move |direction| {
+                [admin(direction, &[act("Deny", direction, &peers)])]
+            }),
+            Case::both_directions(&format!("to accept only {name}"), move |direction| {
+                [accept_only(direction, &accepted)]
+            }),
         ]
     });
     let of_others = others(addresses).into_iter().map(|(name, peers)| {
         vec![
-            Case::new(format!("to deny {name}"), [admin(Way::Out, &[act("Deny", Way::Out, &peers)])]),
-            Case::new(format!("to accept only {name}"), [accept_only(Way::Out, &peers)]),
+            Case::new(format!("to deny {name}"), [admin(Direction::Out, &[act("Deny", Direction::Out, &peers)])]),
+            Case::new(format!("to accept only {name}"), [accept_only(Direction::Out, &peers)]),
         ]
     });
     of_pods.chain(of_others).flatten().collect()
 }
 
-fn admin(way: Way, rules: &[Value]) -> Value {
-    cluster_policy("Admin", 5, every_pod_of(labelled("ns", "x")), way, rules)
+fn admin(direction: Direction, rules: &[Value]) -> Value {
+    cluster_policy("Admin", 5, every_pod_of(labelled("ns", "x")), direction, rules)
 }
 
 /// Denies all other peers that a rule in this direction can match.
-fn accept_only(way: Way, peers: &[Value]) -> Value {
-    let everything = match way {
-        Way::In => every_pod_of(all()),
-        Way::Out => networks(&EVERYWHERE),
+fn accept_only(direction: Direction, peers: &[Value]) -> Value {
+    let everything = match direction {
+        Direction::In => every_pod_of(all()),
+        Direction::Out => networks(&EVERYWHERE),
     };
-    admin(way, &[act("Accept", way, peers), act("Deny", way, &[everything])])
+    admin(direction, &[act("Accept", direction, peers), act("Deny", direction, &[everything])])
 }
 
 fn nodes(selector: Value) -> Value {

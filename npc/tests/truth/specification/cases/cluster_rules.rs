@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::objects::{
-    Way, act, all, cluster_policy, cluster_policy_of, every_pod_of, expression, labelled, requirement, some_pods_of,
+    Direction, act, all, cluster_policy, cluster_policy_of, every_pod_of, expression, labelled, requirement,
+    some_pods_of,
 };
 use super::{Case, titled};
 
@@ -42,8 +43,8 @@ fn subjects() -> Vec<Case> {
     ]
     .into_iter()
     .flat_map(|(name, subject)| {
-        Case::both_ways(&format!("subject of a cluster policy: {name}"), move |way| {
-            [cluster_policy("Admin", 5, subject.clone(), way, &[act("Deny", way, &[named("b")])])]
+        Case::both_directions(&format!("subject of a cluster policy: {name}"), move |direction| {
+            [cluster_policy("Admin", 5, subject.clone(), direction, &[act("Deny", direction, &[named("b")])])]
         })
     })
     .collect()
@@ -51,15 +52,15 @@ fn subjects() -> Vec<Case> {
 
 fn orders(tier: &str) -> Vec<Case> {
     let ruled = |name: &str, actions: &[(&str, Value)]| {
-        Case::both_ways(&format!("{tier}: {name}"), |way| {
+        Case::both_directions(&format!("{tier}: {name}"), |direction| {
             let rules: Vec<_> =
-                actions.iter().map(|(action, peer)| act(action, way, std::slice::from_ref(peer))).collect();
-            [cluster_policy(tier, 5, x(), way, &rules)]
+                actions.iter().map(|(action, peer)| act(action, direction, std::slice::from_ref(peer))).collect();
+            [cluster_policy(tier, 5, x(), direction, &rules)]
         })
     };
     [
         ruled("no rules", &[]),
-        ruled("to accept isolates nobody", &[("Accept", named("b"))]),
+        ruled("Accept does not isolate", &[("Accept", named("b"))]),
         ruled("to deny", &[("Deny", named("b"))]),
         ruled("to pass", &[("Pass", named("b"))]),
         ruled("to deny everyone", &[("Deny", everyone())]),
@@ -76,9 +77,9 @@ fn orders(tier: &str) -> Vec<Case> {
 
 fn priorities(tier: &str) -> Vec<Case> {
     let ranked = |name: &str, policies: &[(u32, &str, Value)]| {
-        Case::both_ways(&titled(tier, name), |way| {
+        Case::both_directions(&titled(tier, name), |direction| {
             let policy = |(priority, action, peer): &(u32, &str, Value)| {
-                cluster_policy(tier, *priority, x(), way, &[act(action, way, std::slice::from_ref(peer))])
+                cluster_policy(tier, *priority, x(), direction, &[act(action, direction, std::slice::from_ref(peer))])
             };
             policies.iter().map(policy).collect::<Vec<_>>()
         })
@@ -104,21 +105,22 @@ fn directions() -> Vec<Case> {
     let both = |tier: &str, inward: Value, outward: Value| {
         cluster_policy_of(json!({
             "tier": tier, "priority": 5, "subject": x(),
-            "ingress": [act("Deny", Way::In, &[inward])],
-            "egress": [act("Deny", Way::Out, &[outward])],
+            "ingress": [act("Deny", Direction::In, &[inward])],
+            "egress": [act("Deny", Direction::Out, &[outward])],
         }))
     };
-    let accept = |way| cluster_policy("Admin", 1, everyone(), way, &[act("Accept", way, &[everyone()])]);
+    let accept =
+        |direction| cluster_policy("Admin", 1, everyone(), direction, &[act("Accept", direction, &[everyone()])]);
     vec![
         Case::new("a cluster policy for both ways", [both("Admin", named("a"), named("b"))]),
         Case::new("a baseline for both ways", [both("Baseline", named("a"), named("b"))]),
         Case::new(
             "to accept what goes out accepts nothing that comes in",
-            [accept(Way::Out), both("Admin", everyone(), everyone())],
+            [accept(Direction::Out), both("Admin", everyone(), everyone())],
         ),
         Case::new(
             "to accept what comes in accepts nothing that goes out",
-            [accept(Way::In), both("Admin", everyone(), everyone())],
+            [accept(Direction::In), both("Admin", everyone(), everyone())],
         ),
     ]
 }

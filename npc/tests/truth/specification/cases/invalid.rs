@@ -5,31 +5,31 @@ use serde_json::{Value, json};
 
 use super::Case;
 use super::objects::{
-    EVERYWHERE, Way, all, around, block, block_without, expression, isolate, labelled, namespaces, network_policy,
-    only, peers, pods, port_range,
+    Direction, EVERYWHERE, all, around, block, block_without, expression, isolate, labelled, namespaces,
+    network_policy, only, peers, pods, port_range,
 };
 use super::world::Addresses;
 
 pub(super) fn cases(addresses: &Addresses<'_>) -> Vec<Case> {
     let in_peers = [bad_peers(), bad_blocks(addresses)].into_iter().flatten().map(|(name, peer)| {
-        let bad = move |way: Way| json!({ way.peers(): [peer, namespaces(all())] });
-        (name, Box::new(bad) as Box<dyn Fn(Way) -> Value>)
+        let bad = move |direction: Direction| json!({ direction.peers(): [peer, namespaces(all())] });
+        (name, Box::new(bad) as Box<dyn Fn(Direction) -> Value>)
     });
     let in_ports = bad_ports().into_iter().map(|(name, port)| {
-        let bad = move |_: Way| json!({ "ports": [port, { "port": 80 }] });
-        (name, Box::new(bad) as Box<dyn Fn(Way) -> Value>)
+        let bad = move |_: Direction| json!({ "ports": [port, { "port": 80 }] });
+        (name, Box::new(bad) as Box<dyn Fn(Direction) -> Value>)
     });
     let in_rules = in_peers.chain(in_ports).chain(bad_rules()).flat_map(|(name, rule)| {
-        Case::both_ways(&format!("invalid: {name}"), move |way| {
-            [isolate(way, labelled("pod", "a"), &[good(way), rule(way)])]
+        Case::both_directions(&format!("invalid: {name}"), move |direction| {
+            [isolate(direction, labelled("pod", "a"), &[good(direction), rule(direction)])]
         })
     });
     in_rules.chain(bad_policies()).collect()
 }
 
 /// A rule that would allow something if its policy were valid.
-fn good(way: Way) -> Value {
-    peers(way, &[namespaces(labelled("ns", "y"))])
+fn good(direction: Direction) -> Value {
+    peers(direction, &[namespaces(labelled("ns", "y"))])
 }
 
 fn bad_peers() -> Vec<(&'static str, Value)> {
@@ -84,16 +84,16 @@ fn bad_ports() -> Vec<(&'static str, Value)> {
     ]
 }
 
-type Rule = (&'static str, Box<dyn Fn(Way) -> Value>);
+type Rule = (&'static str, Box<dyn Fn(Direction) -> Value>);
 
 fn bad_rules() -> Vec<Rule> {
     vec![
         ("a rule with an unknown field", Box::new(|_| json!({ "action": "Deny" }))),
         (
             "peers of the other way",
-            Box::new(|way| if way == Way::In { json!({ "to": [] }) } else { json!({ "from": [] }) }),
+            Box::new(|direction| if direction == Direction::In { json!({ "to": [] }) } else { json!({ "from": [] }) }),
         ),
-        ("peers that are no list", Box::new(|way| json!({ way.peers(): pods(all()) }))),
+        ("peers that are no list", Box::new(|direction| json!({ direction.peers(): pods(all()) }))),
         ("ports that are no list", Box::new(|_| json!({ "ports": { "port": 80 } }))),
     ]
 }
@@ -130,7 +130,10 @@ fn bad_policies() -> Vec<Case> {
         ),
         Case::new(
             "invalid: a bad policy takes nothing from a good one",
-            [isolate(Way::In, a.clone(), &[json!({ "from": [{}] })]), isolate(Way::In, all(), &[good(Way::In)])],
+            [
+                isolate(Direction::In, a.clone(), &[json!({ "from": [{}] })]),
+                isolate(Direction::In, all(), &[good(Direction::In)]),
+            ],
         ),
     ]
 }

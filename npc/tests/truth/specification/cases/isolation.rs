@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Case;
-use super::objects::{Way, all, isolate, isolate_in, labelled, namespaces, network_policy, peers, pods};
+use super::objects::{Direction, all, isolate, isolate_in, labelled, namespaces, network_policy, peers, pods};
 
 pub(super) fn cases() -> Vec<Case> {
     [types(), rules(), sums()].into_iter().flatten().collect()
@@ -15,12 +15,12 @@ fn written(name: &str, spec: Value) -> Case {
 }
 
 /// Lets something through, but not everything.
-fn some(way: Way) -> Value {
-    peers(way, &[namespaces(labelled("ns", "y"))])
+fn some(direction: Direction) -> Value {
+    peers(direction, &[namespaces(labelled("ns", "y"))])
 }
 
 fn types() -> Vec<Case> {
-    let (inward, outward) = ([some(Way::In)], [some(Way::Out)]);
+    let (inward, outward) = ([some(Direction::In)], [some(Direction::Out)]);
     vec![
         Case::new("no policy at all", []),
         written("an empty spec isolates all pods for ingress", json!({})),
@@ -41,10 +41,12 @@ fn types() -> Vec<Case> {
 }
 
 fn rules() -> Vec<Case> {
-    let rule = |name, rule: fn(Way) -> Value| Case::both_ways(name, |way| [isolate(way, all(), &[rule(way)])]);
-    let list = |name, list: fn(Way) -> Value| {
-        Case::both_ways(name, move |way| {
-            let spec = json!({ "policyTypes": [way.name()], way.rules(): list(way) });
+    let rule = |name, rule: fn(Direction) -> Value| {
+        Case::both_directions(name, |direction| [isolate(direction, all(), &[rule(direction)])])
+    };
+    let list = |name, list: fn(Direction) -> Value| {
+        Case::both_directions(name, move |direction| {
+            let spec = json!({ "policyTypes": [direction.name()], direction.rules(): list(direction) });
             [network_policy("x", spec)]
         })
     };
@@ -52,11 +54,17 @@ fn rules() -> Vec<Case> {
         list("no rules allow nothing", |_| json!([])),
         list("rules that are null allow nothing", |_| Value::Null),
         rule("an empty rule allows everything", |_| json!({})),
-        rule("an empty list of peers is everyone", |way| json!({ way.peers(): [] })),
-        rule("peers that are null are everyone", |way| json!({ way.peers(): null })),
-        rule("an empty list of ports is all of them", |way| json!({ way.peers(): [pods(all())], "ports": [] })),
-        rule("ports that are null are all of them", |way| json!({ way.peers(): [pods(all())], "ports": null })),
-        list("a narrow rule before an empty one", |way| json!([some(way), {}])),
+        rule("an empty list of peers is everyone", |direction| json!({ direction.peers(): [] })),
+        rule("peers that are null are everyone", |direction| json!({ direction.peers(): null })),
+        rule(
+            "an empty list of ports is all of them",
+            |direction| json!({ direction.peers(): [pods(all())], "ports": [] }),
+        ),
+        rule(
+            "ports that are null are all of them",
+            |direction| json!({ direction.peers(): [pods(all())], "ports": null }),
+        ),
+        list("a narrow rule before an empty one", |direction| json!([some(direction), {}])),
     ]
     .into_iter()
     .flatten()
@@ -64,37 +72,45 @@ fn rules() -> Vec<Case> {
 }
 
 fn sums() -> Vec<Case> {
-    let from = |way, namespace: &str| peers(way, &[namespaces(labelled("ns", namespace))]);
-    let only = |way, namespace: &str| isolate(way, labelled("pod", "a"), &[from(way, namespace)]);
+    let from = |direction, namespace: &str| peers(direction, &[namespaces(labelled("ns", namespace))]);
+    let only = |direction, namespace: &str| isolate(direction, labelled("pod", "a"), &[from(direction, namespace)]);
     let sums = [
-        Case::both_ways("two policies for a pod add up", |way| [only(way, "y"), only(way, "z")]),
-        Case::both_ways("two rules of a policy add up", |way| [isolate(way, all(), &[from(way, "y"), from(way, "z")])]),
-        Case::both_ways("a policy that allows nothing takes nothing away", |way| {
-            [isolate(way, all(), &[]), only(way, "y")]
+        Case::both_directions("two policies for a pod add up", |direction| {
+            [only(direction, "y"), only(direction, "z")]
         }),
-        Case::both_ways("a policy that allows everything wins", |way| {
-            [only(way, "y"), isolate(way, all(), &[json!({})])]
+        Case::both_directions("two rules of a policy add up", |direction| {
+            [isolate(direction, all(), &[from(direction, "y"), from(direction, "z")])]
         }),
-        Case::both_ways("each pod has its own policy", |way| {
-            [only(way, "y"), isolate(way, labelled("pod", "b"), &[from(way, "z")])]
+        Case::both_directions("a policy that allows nothing takes nothing away", |direction| {
+            [isolate(direction, all(), &[]), only(direction, "y")]
         }),
-        Case::both_ways("a policy is for its own namespace", |way| [isolate_in("y", way, labelled("pod", "a"), &[])]),
-        Case::both_ways("each namespace has its own policy", |way| {
-            ["x", "y", "z"].map(|namespace| isolate_in(namespace, way, all(), &[from(way, namespace)]))
+        Case::both_directions("a policy that allows everything wins", |direction| {
+            [only(direction, "y"), isolate(direction, all(), &[json!({})])]
         }),
-        Case::both_ways("a policy in a namespace without pods", |way| [isolate_in("w", way, all(), &[])]),
+        Case::both_directions("each pod has its own policy", |direction| {
+            [only(direction, "y"), isolate(direction, labelled("pod", "b"), &[from(direction, "z")])]
+        }),
+        Case::both_directions("a policy is for its own namespace", |direction| {
+            [isolate_in("y", direction, labelled("pod", "a"), &[])]
+        }),
+        Case::both_directions("each namespace has its own policy", |direction| {
+            ["x", "y", "z"].map(|namespace| isolate_in(namespace, direction, all(), &[from(direction, namespace)]))
+        }),
+        Case::both_directions("a policy in a namespace without pods", |direction| {
+            [isolate_in("w", direction, all(), &[])]
+        }),
         vec![
             Case::new(
                 "both ends have to allow a connection",
                 [
-                    isolate_in("x", Way::Out, all(), &[from(Way::Out, "y")]),
-                    isolate_in("y", Way::In, labelled("pod", "a"), &[from(Way::In, "x")]),
-                    isolate_in("y", Way::In, labelled("pod", "b"), &[from(Way::In, "z")]),
+                    isolate_in("x", Direction::Out, all(), &[from(Direction::Out, "y")]),
+                    isolate_in("y", Direction::In, labelled("pod", "a"), &[from(Direction::In, "x")]),
+                    isolate_in("y", Direction::In, labelled("pod", "b"), &[from(Direction::In, "z")]),
                 ],
             ),
             Case::new(
                 "nothing in one way, everything in the other",
-                [isolate(Way::In, all(), &[]), isolate(Way::Out, all(), &[json!({})])],
+                [isolate(Direction::In, all(), &[]), isolate(Direction::Out, all(), &[json!({})])],
             ),
         ],
     ];

@@ -24,7 +24,7 @@ mod world;
 
 use serde_json::{Value, json};
 
-use objects::{WAYS, Way};
+use objects::{DIRECTIONS, Direction};
 
 pub use random::{random_policies, random_policies_at};
 pub use world::{Addresses, PLANNED, STRANGERS, world, world_at};
@@ -67,8 +67,8 @@ impl Case {
     }
 
     /// Creates a case for ingress and one for egress.
-    fn both_ways<P: IntoIterator<Item = Value>>(name: &str, policies: impl Fn(Way) -> P) -> Vec<Self> {
-        WAYS.map(|way| Self::new(format!("{name}, {}", way.rules()), policies(way))).into()
+    fn both_directions<P: IntoIterator<Item = Value>>(name: &str, policies: impl Fn(Direction) -> P) -> Vec<Self> {
+        DIRECTIONS.map(|direction| Self::new(format!("{name}, {}", direction.rules()), policies(direction))).into()
     }
 }
 

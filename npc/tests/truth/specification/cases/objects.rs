@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 /// A rule's direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     In,
     Out,
 }
 
-pub(super) const WAYS: [Way; 2] = [Way::In, Way::Out];
+pub(super) const DIRECTIONS: [Direction; 2] = [Direction::In, Direction::Out];
 
-impl Way {
+impl Direction {
     /// The field for its rules.
     pub(super) fn rules(self) -> &'static str {
         match self {
@@ -88,18 +88,21 @@ pub(super) fn network_policy(namespace: &str, spec: Value) -> Value {
 }
 
 /// Isolates pods of the namespace `x` in one direction, and allows what the rules match.
-pub(super) fn isolate(way: Way, pods: Value, rules: &[Value]) -> Value {
-    isolate_in("x", way, pods, rules)
+pub(super) fn isolate(direction: Direction, pods: Value, rules: &[Value]) -> Value {
+    isolate_in("x", direction, pods, rules)
 }
 
 /// Isolates pods of a namespace in one direction, and allows what the rules match.
-pub(super) fn isolate_in(namespace: &str, way: Way, pods: Value, rules: &[Value]) -> Value {
-    network_policy(namespace, json!({ "podSelector": pods, "policyTypes": [way.name()], way.rules(): rules }))
+pub(super) fn isolate_in(namespace: &str, direction: Direction, pods: Value, rules: &[Value]) -> Value {
+    network_policy(
+        namespace,
+        json!({ "podSelector": pods, "policyTypes": [direction.name()], direction.rules(): rules }),
+    )
 }
 
 /// A rule for some peers at all ports.
-pub(super) fn peers(way: Way, peers: &[Value]) -> Value {
-    json!({ way.peers(): peers })
+pub(super) fn peers(direction: Direction, peers: &[Value]) -> Value {
+    json!({ direction.peers(): peers })
 }
 
 /// A rule for these ports and any peer.
@@ -108,8 +111,8 @@ pub(super) fn ports(ports: &[Value]) -> Value {
 }
 
 /// A rule for some ports of some peers.
-pub(super) fn both(way: Way, peers: &[Value], ports: &[Value]) -> Value {
-    json!({ way.peers(): peers, "ports": ports })
+pub(super) fn both(direction: Direction, peers: &[Value], ports: &[Value]) -> Value {
+    json!({ direction.peers(): peers, "ports": ports })
 }
 
 /// Pods of the policy's own namespace.
@@ -149,8 +152,14 @@ pub(super) fn port_range(protocol: &str, first: u16, last: u16) -> Value {
 }
 
 /// A `ClusterNetworkPolicy` with rules for one direction.
-pub(super) fn cluster_policy(tier: &str, priority: u32, subject: Value, way: Way, rules: &[Value]) -> Value {
-    cluster_policy_of(json!({ "tier": tier, "priority": priority, "subject": subject, way.rules(): rules }))
+pub(super) fn cluster_policy(
+    tier: &str,
+    priority: u32,
+    subject: Value,
+    direction: Direction,
+    rules: &[Value],
+) -> Value {
+    cluster_policy_of(json!({ "tier": tier, "priority": priority, "subject": subject, direction.rules(): rules }))
 }
 
 /// A `ClusterNetworkPolicy`, as it is written.
@@ -179,13 +188,13 @@ pub(super) fn networks(networks: &[impl ToString]) -> Value {
 }
 
 /// A rule for some peers at all ports.
-pub(super) fn act(action: &str, way: Way, peers: &[Value]) -> Value {
-    json!({ "action": action, way.peers(): peers })
+pub(super) fn act(action: &str, direction: Direction, peers: &[Value]) -> Value {
+    json!({ "action": action, direction.peers(): peers })
 }
 
 /// A rule for some ports of some peers.
-pub(super) fn act_at(action: &str, way: Way, peers: &[Value], protocols: &[Value]) -> Value {
-    json!({ "action": action, way.peers(): peers, "protocols": protocols })
+pub(super) fn act_at(action: &str, direction: Direction, peers: &[Value], protocols: &[Value]) -> Value {
+    json!({ "action": action, direction.peers(): peers, "protocols": protocols })
 }
 
 /// A port by its number.

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::Case;
 use super::objects::{
-    Way, all, around, block_without, both, expression, isolate, labelled, namespaces, only, peers, pods, pods_in, port,
-    port_range, ports,
+    Direction, all, around, block_without, both, expression, isolate, labelled, namespaces, only, peers, pods, pods_in,
+    port, port_range, ports,
 };
 use super::world::Addresses;
 
@@ -13,7 +13,9 @@ pub(super) fn cases(addresses: &Addresses<'_>) -> Vec<Case> {
     let every_pair = some_peers(addresses).into_iter().flat_map(|(who, peer)| {
         some_ports().into_iter().flat_map(move |(what, port)| {
             let (peer, port) = ([peer.clone()], [port]);
-            Case::both_ways(&format!("{who} at {what}"), move |way| [isolate(way, all(), &[both(way, &peer, &port)])])
+            Case::both_directions(&format!("{who} at {what}"), move |direction| {
+                [isolate(direction, all(), &[both(direction, &peer, &port)])]
+            })
         })
     });
     every_pair.chain(apart()).collect()
@@ -39,27 +41,35 @@ fn some_ports() -> Vec<(&'static str, Value)> {
 }
 
 fn apart() -> Vec<Case> {
-    let at =
-        |way, namespace: &str, number: u16| both(way, &[namespaces(labelled("ns", namespace))], &[port("TCP", number)]);
+    let at = |direction, namespace: &str, number: u16| {
+        both(direction, &[namespaces(labelled("ns", namespace))], &[port("TCP", number)])
+    };
     let pairs = [
-        Case::both_ways("the ports of one rule are not for the peers of the other", |way| {
-            [isolate(way, all(), &[at(way, "y", 80), at(way, "z", 81)])]
+        Case::both_directions("the ports of one rule are not for the peers of the other", |direction| {
+            [isolate(direction, all(), &[at(direction, "y", 80), at(direction, "z", 81)])]
         }),
-        Case::both_ways("the ports of one policy are not for the peers of the other", |way| {
-            [isolate(way, all(), &[at(way, "y", 80)]), isolate(way, labelled("pod", "a"), &[at(way, "z", 81)])]
+        Case::both_directions("the ports of one policy are not for the peers of the other", |direction| {
+            [
+                isolate(direction, all(), &[at(direction, "y", 80)]),
+                isolate(direction, labelled("pod", "a"), &[at(direction, "z", 81)]),
+            ]
         }),
-        Case::both_ways("a rule for peers and a rule for ports", |way| {
-            [isolate(way, all(), &[peers(way, &[namespaces(labelled("ns", "y"))]), ports(&[port("UDP", 81)])])]
+        Case::both_directions("a rule for peers and a rule for ports", |direction| {
+            [isolate(
+                direction,
+                all(),
+                &[peers(direction, &[namespaces(labelled("ns", "y"))]), ports(&[port("UDP", 81)])],
+            )]
         }),
-        Case::both_ways("all peers at all ports of a list", |way| {
+        Case::both_directions("all peers at all ports of a list", |direction| {
             let listed = [pods(labelled("pod", "b")), namespaces(labelled("ns", "z"))];
-            [isolate(way, all(), &[both(way, &listed, &[port("TCP", 80), port("UDP", 81)])])]
+            [isolate(direction, all(), &[both(direction, &listed, &[port("TCP", 80), port("UDP", 81)])])]
         }),
         vec![Case::new(
             "one port in, another one out",
             [
-                isolate(Way::In, all(), &[at(Way::In, "x", 80), at(Way::In, "y", 81)]),
-                isolate(Way::Out, all(), &[at(Way::Out, "x", 81), at(Way::Out, "y", 80)]),
+                isolate(Direction::In, all(), &[at(Direction::In, "x", 80), at(Direction::In, "y", 81)]),
+                isolate(Direction::Out, all(), &[at(Direction::Out, "x", 81), at(Direction::Out, "y", 80)]),
             ],
         )],
     ];

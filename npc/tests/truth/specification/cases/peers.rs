@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Case;
-use super::objects::{Way, all, block, isolate, isolate_in, labelled, namespaces, peers, pods, pods_in};
+use super::objects::{Direction, all, block, isolate, isolate_in, labelled, namespaces, peers, pods, pods_in};
 
 pub(super) fn cases() -> Vec<Case> {
     let (y, b) = (labelled("ns", "y"), labelled("pod", "b"));
@@ -16,14 +16,16 @@ pub(super) fn cases() -> Vec<Case> {
         listed("the own namespace by its label", vec![namespaces(labelled("ns", "x"))]),
         listed("the same peer twice", vec![pods(b.clone()), pods(b.clone())]),
         listed("two pods", vec![pods(b.clone()), pods(labelled("pod", "c"))]),
-        listed("a peer that fits nobody beside one that fits", vec![pods(labelled("pod", "d")), pods(b.clone())]),
+        listed("a peer that matches no pod beside one that matches", vec![pods(labelled("pod", "d")), pods(b.clone())]),
         listed("a peer with null beside its selector", vec![json!({ "podSelector": b, "ipBlock": null })]),
         listed("pods and everywhere", vec![pods(b.clone()), block("0.0.0.0/0")]),
-        Case::both_ways("the subject is not its own peer", |way| {
-            [isolate(way, labelled("pod", "a"), &[peers(way, &[pods(labelled("pod", "a"))])])]
+        Case::both_directions("the subject is not its own peer", |direction| {
+            [isolate(direction, labelled("pod", "a"), &[peers(direction, &[pods(labelled("pod", "a"))])])]
         }),
-        Case::both_ways("the own namespace is that of the policy", |way| {
-            ["y", "z"].map(|namespace| isolate_in(namespace, way, all(), &[peers(way, &[pods(labelled("pod", "b"))])]))
+        Case::both_directions("the own namespace is that of the policy", |direction| {
+            ["y", "z"].map(|namespace| {
+                isolate_in(namespace, direction, all(), &[peers(direction, &[pods(labelled("pod", "b"))])])
+            })
         }),
         a_chain(),
     ]
@@ -33,21 +35,23 @@ pub(super) fn cases() -> Vec<Case> {
 }
 
 fn listed(name: &str, list: Vec<Value>) -> Vec<Case> {
-    Case::both_ways(&format!("peers: {name}"), move |way| [isolate(way, all(), &[peers(way, &list)])])
+    Case::both_directions(&format!("peers: {name}"), move |direction| {
+        [isolate(direction, all(), &[peers(direction, &list)])]
+    })
 }
 
 /// Allows only a to b and b to c within the namespace.
 fn a_chain() -> Vec<Case> {
-    let link = |way, subject: &str, peer: &str| {
-        isolate(way, labelled("pod", subject), &[peers(way, &[pods(labelled("pod", peer))])])
+    let link = |direction, subject: &str, peer: &str| {
+        isolate(direction, labelled("pod", subject), &[peers(direction, &[pods(labelled("pod", peer))])])
     };
     let chain = [
-        isolate(Way::In, labelled("pod", "a"), &[]),
-        link(Way::In, "b", "a"),
-        link(Way::In, "c", "b"),
-        link(Way::Out, "a", "b"),
-        link(Way::Out, "b", "c"),
-        isolate(Way::Out, labelled("pod", "c"), &[]),
+        isolate(Direction::In, labelled("pod", "a"), &[]),
+        link(Direction::In, "b", "a"),
+        link(Direction::In, "c", "b"),
+        link(Direction::Out, "a", "b"),
+        link(Direction::Out, "b", "c"),
+        isolate(Direction::Out, labelled("pod", "c"), &[]),
     ];
     vec![Case::new("a chain of pods", chain)]
 }

@@ -3,14 +3,19 @@
 use serde_json::{Value, json};
 
 use super::Case;
-use super::objects::{Way, all, isolate, port, port_range, ports};
+use super::objects::{Direction, all, isolate, port, port_range, ports};
 
 pub(super) fn cases() -> Vec<Case> {
-    [numbers(), names()].into_iter().flatten().flat_map(|(name, list)| listed(name, &list)).chain(two_ways()).collect()
+    [numbers(), names()]
+        .into_iter()
+        .flatten()
+        .flat_map(|(name, list)| listed(name, &list))
+        .chain(two_directions())
+        .collect()
 }
 
 fn listed(name: &str, list: &[Value]) -> Vec<Case> {
-    Case::both_ways(&format!("ports: {name}"), |way| [isolate(way, all(), &[ports(list)])])
+    Case::both_directions(&format!("ports: {name}"), |direction| [isolate(direction, all(), &[ports(list)])])
 }
 
 fn numbers() -> Vec<(&'static str, Vec<Value>)> {
@@ -23,7 +28,7 @@ fn numbers() -> Vec<(&'static str, Vec<Value>)> {
         ("all of UDP", vec![json!({ "protocol": "UDP" })]),
         ("all of SCTP", vec![json!({ "protocol": "SCTP", "port": null })]),
         ("an empty port is all of TCP", vec![json!({})]),
-        ("a number nobody serves", vec![port("TCP", 82)]),
+        ("a number that no pod serves", vec![port("TCP", 82)]),
         ("the same number of two protocols", vec![port("TCP", 80), port("UDP", 80)]),
         ("another number for each protocol", vec![port("TCP", 80), port("UDP", 81)]),
         ("a range", vec![port_range("TCP", 80, 81)]),
@@ -45,20 +50,20 @@ fn names() -> Vec<(&'static str, Vec<Value>)> {
         ("a name of SCTP", vec![port("SCTP", "serve-80-sctp")]),
         ("a name without a protocol", vec![json!({ "port": "serve-81-tcp" })]),
         ("a name of another protocol", vec![port("TCP", "serve-80-udp")]),
-        ("a name nobody has", vec![port("TCP", "serve-82-tcp")]),
+        ("an unused name", vec![port("TCP", "serve-82-tcp")]),
         ("a name that is another port on each pod", vec![port("TCP", "web")]),
         ("that name as one of UDP", vec![port("UDP", "web")]),
         ("that name as one of both protocols", vec![port("TCP", "web"), port("UDP", "web")]),
         ("a name that a sidecar gives", vec![port("TCP", "beside")]),
         ("a name and a number", vec![port("TCP", "web"), port("UDP", 80)]),
-        ("a name nobody has beside a number", vec![port("TCP", "nothing"), port("TCP", 80)]),
+        ("an unused name beside a number", vec![port("TCP", "nothing"), port("TCP", 80)]),
     ]
 }
 
-fn two_ways() -> Vec<Case> {
-    let only = |way, number: u16| isolate(way, all(), &[ports(&[port("TCP", number)])]);
+fn two_directions() -> Vec<Case> {
+    let only = |direction, number: u16| isolate(direction, all(), &[ports(&[port("TCP", number)])]);
     vec![
-        Case::new("the same port both ways", [only(Way::In, 80), only(Way::Out, 80)]),
-        Case::new("another port each way", [only(Way::In, 80), only(Way::Out, 81)]),
+        Case::new("the same port both ways", [only(Direction::In, 80), only(Direction::Out, 80)]),
+        Case::new("another port each way", [only(Direction::In, 80), only(Direction::Out, 81)]),
     ]
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::numbered;
 use super::objects::{
-    WAYS, Way, all, around, block_without, cluster_policy_of, every_pod_of, expression, labelled, name, namespaces,
-    network_policy, networks, number, pods, pods_in, port, port_range, range, some_pods_of,
+    DIRECTIONS, Direction, all, around, block_without, cluster_policy_of, every_pod_of, expression, labelled, name,
+    namespaces, network_policy, networks, number, pods, pods_in, port, port_range, range, some_pods_of,
 };
 use super::world::{Addresses, PLANNED, STRANGERS};
 
@@ -46,29 +46,29 @@ impl Dice<'_> {
     }
 
     /// One direction or both.
-    fn ways(&mut self) -> Vec<Way> {
+    fn directions(&mut self) -> Vec<Direction> {
         match (self.next)(3) {
-            0 => WAYS.into(),
-            1 => vec![Way::In],
-            _ => vec![Way::Out],
+            0 => DIRECTIONS.into(),
+            1 => vec![Direction::In],
+            _ => vec![Direction::Out],
         }
     }
 
     fn network_policy(&mut self) -> Value {
-        let ways = self.ways();
-        let types: Vec<_> = ways.iter().map(|way| way.name()).collect();
+        let directions = self.directions();
+        let types: Vec<_> = directions.iter().map(|direction| direction.name()).collect();
         let mut spec = json!({ "podSelector": self.selector("pod"), "policyTypes": types });
-        for way in ways {
-            spec[way.rules()] = match way {
-                Way::In => self.list(0, 3, |dice| dice.rule(Way::In)).into(),
-                Way::Out => self.list(0, 3, |dice| dice.rule(Way::Out)).into(),
+        for direction in directions {
+            spec[direction.rules()] = match direction {
+                Direction::In => self.list(0, 3, |dice| dice.rule(Direction::In)).into(),
+                Direction::Out => self.list(0, 3, |dice| dice.rule(Direction::Out)).into(),
             };
         }
         network_policy(self.one_of(&["x", "y", "z"]), spec)
     }
 
-    fn rule(&mut self, way: Way) -> Value {
-        json!({ way.peers(): self.list(0, 3, Self::peer), "ports": self.list(0, 2, Self::port) })
+    fn rule(&mut self, direction: Direction) -> Value {
+        json!({ direction.peers(): self.list(0, 3, Self::peer), "ports": self.list(0, 2, Self::port) })
     }
 
     fn peer(&mut self) -> Value {
@@ -106,19 +106,19 @@ impl Dice<'_> {
         let tier = self.one_of(&["Admin", "Baseline"]);
         let priority = (self.next)(250) * 4 + number;
         let mut spec = json!({ "tier": tier, "priority": priority, "subject": self.cluster_pods() });
-        for way in self.ways() {
-            spec[way.rules()] = match way {
-                Way::In => self.list(1, 4, |dice| dice.cluster_rule(Way::In)).into(),
-                Way::Out => self.list(1, 4, |dice| dice.cluster_rule(Way::Out)).into(),
+        for direction in self.directions() {
+            spec[direction.rules()] = match direction {
+                Direction::In => self.list(1, 4, |dice| dice.cluster_rule(Direction::In)).into(),
+                Direction::Out => self.list(1, 4, |dice| dice.cluster_rule(Direction::Out)).into(),
             };
         }
         cluster_policy_of(spec)
     }
 
-    fn cluster_rule(&mut self, way: Way) -> Value {
-        let to_pods = way == Way::In || self.happens(2);
+    fn cluster_rule(&mut self, direction: Direction) -> Value {
+        let to_pods = direction == Direction::In || self.happens(2);
         let peers = self.list(1, 3, if to_pods { Self::cluster_pods } else { Self::cluster_peer });
-        let mut rule = json!({ "action": self.one_of(&["Accept", "Deny", "Pass"]), way.peers(): peers });
+        let mut rule = json!({ "action": self.one_of(&["Accept", "Deny", "Pass"]), direction.peers(): peers });
         if self.happens(2) {
             // Only pods have names for their ports.
             let protocol = if to_pods { Self::protocol } else { Self::numbered_protocol };

@@ -9,15 +9,17 @@ pub(super) fn cases() -> Vec<Case> {
     let of_pods = selectors("pod", ["a", "b", "c"]).into_iter().flat_map(|(name, selector)| {
         let subject = selector.clone();
         [
-            Case::both_ways(&format!("subject with {name}"), move |way| [isolate(way, subject.clone(), &[])]),
-            Case::both_ways(&format!("pods with {name}"), move |way| {
-                [isolate(way, all(), &[peers(way, &[pods(selector.clone())])])]
+            Case::both_directions(&format!("subject with {name}"), move |direction| {
+                [isolate(direction, subject.clone(), &[])]
+            }),
+            Case::both_directions(&format!("pods with {name}"), move |direction| {
+                [isolate(direction, all(), &[peers(direction, &[pods(selector.clone())])])]
             }),
         ]
     });
     let of_namespaces = selectors("ns", ["x", "y", "z"]).into_iter().map(|(name, selector)| {
-        Case::both_ways(&format!("namespaces with {name}"), move |way| {
-            [isolate(way, all(), &[peers(way, &[namespaces(selector.clone())])])]
+        Case::both_directions(&format!("namespaces with {name}"), move |direction| {
+            [isolate(direction, all(), &[peers(direction, &[namespaces(selector.clone())])])]
         })
     });
     of_pods.chain(of_namespaces).flatten().chain(doubled()).collect()
@@ -29,15 +31,15 @@ fn selectors(key: &str, [first, second, third]: [&str; 3]) -> Vec<(&'static str,
         |labels: Value, requirements: &[Value]| json!({ "matchLabels": labels, "matchExpressions": requirements });
     vec![
         ("a label", labelled(key, first)),
-        ("a value nobody has", labelled(key, "nobody")),
-        ("a label nobody has", labelled("nobody", first)),
+        ("an unused value", labelled(key, "nobody")),
+        ("an unused label", labelled("nobody", first)),
         ("the label of another kind", labelled(if key == "ns" { "pod" } else { "ns" }, first)),
         ("one of two values", expression(key, "In", &[first, second])),
         ("none of two values", expression(key, "NotIn", &[first, second])),
-        ("any but one value of a label nobody has", expression("nobody", "NotIn", &[first])),
+        ("any but one value of an unused label", expression("nobody", "NotIn", &[first])),
         ("the label, whatever its value", expression(key, "Exists", &[])),
         ("no such label", expression(key, "DoesNotExist", &[])),
-        ("no label that nobody has", expression("nobody", "DoesNotExist", &[])),
+        ("absence of an unused label", expression("nobody", "DoesNotExist", &[])),
         ("a label and an expression that agree", both(json!({ key: second }), &[requirement(key, "NotIn", &[first])])),
         ("a label and an expression at odds", both(json!({ key: second }), &[requirement(key, "In", &[first, third])])),
         ("two expressions that leave one value", {
@@ -50,8 +52,8 @@ fn selectors(key: &str, [first, second, third]: [&str; 3]) -> Vec<(&'static str,
 /// Selectors for the pods and for their namespaces at once.
 fn doubled() -> Vec<Case> {
     let peer = |name, namespaces: Value, selected: Value| {
-        Case::both_ways(name, move |way| {
-            [isolate(way, all(), &[peers(way, &[pods_in(namespaces.clone(), selected.clone())])])]
+        Case::both_directions(name, move |direction| {
+            [isolate(direction, all(), &[peers(direction, &[pods_in(namespaces.clone(), selected.clone())])])]
         })
     };
     let name = "kubernetes.io/metadata.name";
@@ -60,7 +62,7 @@ fn doubled() -> Vec<Case> {
         peer("pods of a name in all namespaces", all(), labelled("pod", "b")),
         peer("all pods of all namespaces", all(), all()),
         peer("all pods of a namespace", labelled("ns", "z"), all()),
-        peer("pods of a namespace told by its name", labelled(name, "y"), labelled("pod", "a")),
+        peer("pods of a namespace selected by its name", labelled(name, "y"), labelled("pod", "a")),
         peer("pods of all namespaces but one", expression(name, "NotIn", &["x"]), expression("pod", "NotIn", &["c"])),
         peer("pods of no namespace", labelled("ns", "w"), all()),
     ]

@@ -118,7 +118,7 @@ impl Rule {
         let peers = fields.list(direction.peers(), |peer| read_peer(peer, direction))?;
         let ports = fields.list("protocols", read_protocol)?;
         let is_empty = peers.is_empty() || (ports.is_empty() && fields.value("protocols").is_some());
-        if is_empty || names_ports_of_nobody(&peers, &ports) {
+        if is_empty || has_unresolvable_named_ports(&peers, &ports) {
             return Err(Invalid);
         }
         Ok(Self { action, filter: Filter { peers, ports } })
@@ -126,7 +126,7 @@ impl Rule {
 }
 
 /// Nodes and networks have no named ports, so a rule that combines them is invalid.
-fn names_ports_of_nobody(peers: &[Peer], ports: &[Port]) -> bool {
+fn has_unresolvable_named_ports(peers: &[Peer], ports: &[Port]) -> bool {
     ports.iter().any(|port| matches!(port, Port::Named { .. }))
         && peers.iter().any(|peer| matches!(peer, Peer::Nodes(_) | Peer::Networks { .. }))
 }

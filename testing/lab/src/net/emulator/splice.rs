@@ -162,8 +162,8 @@ impl Splice<'_> {
             .map_err(Error::io("start the link emulator"))?;
         fs::write(directory.join(PID_FILE), child.id().to_string()).map_err(Error::io("write a pid file"))?;
         eventually(PROCESS_TIMEOUT, &format!("the link emulator of {} to start", self.host), || {
-            let said = fs::read_to_string(&log).unwrap_or_default();
-            Ok(if said.contains(READY) { Progress::Done(()) } else { Progress::Missing(said) })
+            let printed = fs::read_to_string(&log).unwrap_or_default();
+            Ok(if printed.contains(READY) { Progress::Done(()) } else { Progress::Missing(printed) })
         })
     }
 

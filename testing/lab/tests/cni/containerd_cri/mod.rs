@@ -74,13 +74,13 @@ fn calls_that_fail_without_the_daemon_succeed_on_retry() {
     let refusal = kubelet.try_run("box").unwrap_err();
     assert!(refusal.contains("meshd is not reachable"), "{refusal}");
     host.start().unwrap();
-    let sandbox = eventually(TIMEOUT, "a sandbox", || Ok(look(kubelet.try_again("box")))).unwrap();
+    let sandbox = eventually(TIMEOUT, "a sandbox", || Ok(progress(kubelet.try_again("box")))).unwrap();
 
     host.stop().unwrap();
     let refusal = kubelet.try_stop(&sandbox).unwrap_err();
     assert!(refusal.contains("meshd is not reachable"), "{refusal}");
     host.start().unwrap();
-    eventually(TIMEOUT, "the sandbox's end", || Ok(look(kubelet.try_stop(&sandbox)))).unwrap();
+    eventually(TIMEOUT, "the sandbox's end", || Ok(progress(kubelet.try_stop(&sandbox)))).unwrap();
     assert_eq!(leases(host), []);
 }
 
@@ -112,7 +112,7 @@ fn reach_each_other(kubelet: &Kubelet<'_>, sandbox: &str, addresses: &[IpAddr], 
     }
 }
 
-fn look<T>(tried: Result<T, String>) -> Progress<T> {
+fn progress<T>(tried: Result<T, String>) -> Progress<T> {
     tried.map_or_else(Progress::Missing, Progress::Done)
 }
 

@@ -65,7 +65,7 @@ fn multicast_with_a_spoofed_source_is_dropped() {
     let lab = Lab::build("forged").unwrap().hosts(2).up().unwrap();
     let [honest, forger] = ["honest", "forger"].map(|name| lab.host(1).pod(name).unwrap());
     let listener = lab.host(2).pod("listener").unwrap();
-    let heard = Listener::join(listener.namespace(), GROUPS[0]);
+    let subscribed = Listener::join(listener.namespace(), GROUPS[0]);
     eventually(DEADLINE, "the sender's host to know of the listener", || {
         let reported: Multicast = lab.host(1).get("/v1/multicast")?;
         Ok(if reported.groups.is_empty() { Progress::Missing("no group".to_owned()) } else { Progress::Done(()) })
@@ -73,7 +73,7 @@ fn multicast_with_a_spoofed_source_is_dropped() {
     .unwrap();
     let send_as = |address: &str| {
         forger.exec(["python3", "-c", FORGED, address]).unwrap();
-        heard.drain(std::time::Duration::from_millis(500))
+        subscribed.drain(std::time::Duration::from_millis(500))
     };
     assert_eq!(send_as(&honest.ipv4().unwrap().to_string()), 0);
     wait_until("200 counted drops", || dropped(lab.host(1), "wrong_source") >= 200);

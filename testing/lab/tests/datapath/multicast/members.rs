@@ -121,14 +121,14 @@ fn an_exposed_host_listens_and_sends_too() {
     assert_eq!(groups.groups[0].pods, ["host"], "{groups:?}");
     host.meshctl(&["hide"]).unwrap();
     eventually(DEADLINE, "a hidden host to hear nothing", || {
-        let heard = listener.receive_for(Duration::from_millis(200)).len();
-        Ok(if heard == 0 { Progress::Done(()) } else { Progress::Missing(format!("{heard} packets")) })
+        let received = listener.receive_for(Duration::from_millis(200)).len();
+        Ok(if received == 0 { Progress::Done(()) } else { Progress::Missing(format!("{received} packets")) })
     })
     .unwrap();
     drop(stream);
 
     host.meshctl(&["expose"]).unwrap();
-    let heard = Listener::join(pod.namespace(), GROUPS[0]);
+    let received = Listener::join(pod.namespace(), GROUPS[0]);
     let by_its_address = "import socket, sys, time
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 s.setsockopt(0, socket.IP_MULTICAST_IF, socket.inet_aton(sys.argv[1]))
@@ -138,7 +138,7 @@ for _ in range(200):
     let own = own.to_string();
     std::thread::scope(|scope| {
         scope.spawn(|| host.exec(["python3", "-c", by_its_address, &own]).unwrap());
-        assert_eq!(heard.receive(DEADLINE).unwrap().1.ip().to_string(), own);
+        assert_eq!(received.receive(DEADLINE).unwrap().1.ip().to_string(), own);
     });
 }
 

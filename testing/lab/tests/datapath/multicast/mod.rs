@@ -122,11 +122,11 @@ impl Listener {
     /// The numbers of the packets that arrive within `time`.
     fn receive_for(&self, time: Duration) -> Vec<u64> {
         let end = Instant::now() + time;
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-            heard.extend(self.receive(left).map(|(number, _)| number));
+            received.extend(self.receive(left).map(|(number, _)| number));
         }
-        heard
+        received
     }
 }
 

@@ -55,10 +55,10 @@ fn wait_for(hosts: &[Host], policies: usize) {
 }
 
 /// Waits until the listener receives packets, or receives none.
-fn wait_for_reception(heard: &Listener, hears: bool) {
-    eventually(DEADLINE, &format!("a listener that hears: {hears}"), || {
-        let count = heard.receive_for(Duration::from_millis(200)).len();
-        Ok(if (count > 0) == hears { Progress::Done(()) } else { Progress::Missing(format!("{count} packets")) })
+fn wait_for_reception(subscribed: &Listener, receives: bool) {
+    eventually(DEADLINE, &format!("a listener that hears: {receives}"), || {
+        let count = subscribed.receive_for(Duration::from_millis(200)).len();
+        Ok(if (count > 0) == receives { Progress::Done(()) } else { Progress::Missing(format!("{count} packets")) })
     })
     .unwrap();
 }
@@ -80,26 +80,26 @@ fn policies_restrict_senders_and_receivers() {
     wait_for(lab.hosts(), 0);
     let [radio, noise] = ["radio", "noise"].map(|name| lab.host(1).pod(name).unwrap());
     let ear = lab.host(2).pod("ear").unwrap();
-    let heard = Listener::join(ear.namespace(), GROUPS[0]);
+    let subscribed = Listener::join(ear.namespace(), GROUPS[0]);
     let stream = Sender::begin(noise.namespace(), GROUPS[0]);
-    wait_for_reception(&heard, true);
+    wait_for_reception(&subscribed, true);
 
     write(&directory, "ear.yaml", EAR);
     wait_for(lab.hosts(), 1);
     let started_at = std::time::Instant::now();
-    wait_for_reception(&heard, false);
+    wait_for_reception(&subscribed, false);
     took("a policy ended a stream to a group", started_at.elapsed());
     let wanted = Sender::begin(radio.namespace(), GROUPS[0]);
-    wait_for_reception(&heard, true);
+    wait_for_reception(&subscribed, true);
     let radio4 = radio.ipv4().unwrap();
-    let only_radio = |count| (0..count).all(|_| heard.receive(DEADLINE).unwrap().1.ip() == radio4);
+    let only_radio = |count| (0..count).all(|_| subscribed.receive(DEADLINE).unwrap().1.ip() == radio4);
     // The silence above may have been a stall, with packets from before the policy still queued.
     wait_until("a stream without noise", || only_radio(200));
     assert!(only_radio(50), "noise stays blocked");
 
     write(&directory, "radio.yaml", &RADIO.replace("BLOCK", "239.9.0.0/16"));
     wait_for(lab.hosts(), 2);
-    wait_for_reception(&heard, false);
+    wait_for_reception(&subscribed, false);
     let explained = |from: &str| {
         let line = ["policy", "explain", "--group", &GROUPS[0].to_string(), from, "lab/ear", "5000/udp"];
         let answer = lab.host(2).namespace().output(lab.host(2).meshctl_line(&line)).unwrap();
@@ -109,7 +109,7 @@ fn policies_restrict_senders_and_receivers() {
     assert!(no == Some(1) && why.starts_with("deny") && why.contains("lab/radio: isolated by lab/radio"), "{why}");
     assert!(why_noise.contains("lab/ear: isolated by lab/ear"), "{why_noise}");
     write(&directory, "radio.yaml", &RADIO.replace("BLOCK", "239.1.0.0/16"));
-    wait_for_reception(&heard, true);
+    wait_for_reception(&subscribed, true);
     // The stream shows only that h1 has read the file.
     wait_until("the new policy on h2", || explained("lab/radio").0 == Some(0));
     let (yes, why) = explained("lab/radio");

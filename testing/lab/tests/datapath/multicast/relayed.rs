@@ -36,8 +36,8 @@ fn a_relay_fans_one_packet_out_to_the_hosts_behind_it() {
     count(&lab, "700-65535");
     for group in GROUPS {
         let stream = Sender::begin(sender.namespace(), group);
-        let heard = listeners.each_ref().map(|pod| Listener::join(pod.namespace(), group));
-        heard.iter().for_each(|listener| assert!(listener.receive(DEADLINE).is_some(), "{group}"));
+        let subscribed = listeners.each_ref().map(|pod| Listener::join(pod.namespace(), group));
+        subscribed.iter().for_each(|listener| assert!(listener.receive(DEADLINE).is_some(), "{group}"));
         let counts = eventually(DEADLINE, "one packet to the relay for all hosts behind it", || {
             let counts @ [relay, one, two, last] = bytes_per_link(&lab);
             // A fan-out packet for three hosts is a third larger.
@@ -47,11 +47,11 @@ fn a_relay_fans_one_packet_out_to_the_hosts_behind_it() {
         })
         .unwrap();
         figure(format_args!("{group}: bytes in a quarter of a second over {LINKS:?}: {counts:?}"));
-        heard.iter().for_each(Listener::assert_ordered_stream);
+        subscribed.iter().for_each(Listener::assert_ordered_stream);
         // Fan-out packets are larger than ordinary ones, and are fragmented if they exceed the MTU.
         lab.link(1, &Link::default().mtu(1280)).unwrap();
-        let before = heard[2].receive(DEADLINE).unwrap().0;
-        assert!(heard[2].receive(DEADLINE).unwrap().0 > before, "{group}");
+        let before = subscribed[2].receive(DEADLINE).unwrap().0;
+        assert!(subscribed[2].receive(DEADLINE).unwrap().0 > before, "{group}");
         lab.link(1, &Link::default()).unwrap();
         drop(stream);
     }

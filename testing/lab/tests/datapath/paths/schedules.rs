@@ -106,7 +106,7 @@ fn inject(lab: &Lab, schedule: &[Fault]) {
 
 /// Flushes the NAT's mappings by taking its link down.
 fn flush_nat(lab: &Lab, host: u16) {
-    let nat = lab.host(host).translator().unwrap();
+    let nat = lab.host(host).nat_gateway().unwrap();
     let route = nat.exec(["ip", "-4", "route", "show", "default"]).unwrap();
     nat.exec(["ip", "link", "set", "eth0", "down"]).unwrap();
     nat.exec(["ip", "link", "set", "eth0", "up"]).unwrap();

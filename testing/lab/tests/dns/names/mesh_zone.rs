@@ -96,8 +96,9 @@ fn clients_need_no_configuration(lab: &Lab, address: &str) {
     let name = format!("{}-byhand", host.namespace().name());
     host.exec(["ip", "netns", "add", &name]).unwrap();
     host.meshctl(&["attach", &name, "--pod", "byhand"]).unwrap();
-    let look = |word: &str| host.exec(["ip", "netns", "exec", &name, "getent", "ahostsv4", word]).unwrap_or_default();
-    assert!(look("shop").contains(address) && look("web.lab").contains(address), "{}", look("shop"));
+    let resolve =
+        |word: &str| host.exec(["ip", "netns", "exec", &name, "getent", "ahostsv4", word]).unwrap_or_default();
+    assert!(resolve("shop").contains(address) && resolve("web.lab").contains(address), "{}", resolve("shop"));
     wait_until("the pod's record", || !dig(host.namespace(), SERVER, &["byhand.default.mesh.local"]).is_empty());
     wait_for_records(
         &[lab.host(1).namespace()],

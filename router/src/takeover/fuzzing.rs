@@ -22,11 +22,11 @@ pub fn is_understood(kind: u8, bytes: &[u8]) -> bool {
 #[must_use]
 pub fn words() -> Vec<(u8, Vec<u8>)> {
     let links = vec![(PeerId([7; 16]), ([192, 0, 2, 1], 6783).into())];
-    let estate = HandoverState { events: b"[]".to_vec(), links: links.clone(), ..HandoverState::default() };
+    let handover_state = HandoverState { events: b"[]".to_vec(), links: links.clone(), ..HandoverState::default() };
     let refused = Answer::Refused { settings: true, reason: "no".to_owned() };
     vec![
         (1, frame::encode(&Step::Ready)),
-        (2, frame::encode(&Answer::HandoverState(estate))),
+        (2, frame::encode(&Answer::HandoverState(handover_state))),
         (2, frame::encode(&refused)),
         (3, frame::encode(&links)),
     ]

@@ -12,8 +12,8 @@ pub use meshwork_ipam::Ownership;
 pub fn gained(me: PeerId, now: &Ownership, before: &Ownership) -> BTreeMap<Option<PeerId>, Vec<Ipv4Net>> {
     let new = difference(of(now, me), of(before, me));
     let mut gained: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for part in new {
-        gained.entry(owner(before, part)).or_default().push(part);
+    for block in new {
+        gained.entry(owner(before, block)).or_default().push(block);
     }
     gained
 }
@@ -23,9 +23,9 @@ fn of(ownership: &Ownership, peer: PeerId) -> &[Ipv4Net] {
 }
 
 /// The owner of a prefix's first address. A transfer has one donor.
-fn owner(ownership: &Ownership, part: Ipv4Net) -> Option<PeerId> {
-    let owns = |parts: &Vec<Ipv4Net>| parts.iter().any(|owned| owned.contains(&part.network()));
-    ownership.iter().find(|(_, parts)| owns(parts)).map(|(peer, _)| *peer)
+fn owner(ownership: &Ownership, block: Ipv4Net) -> Option<PeerId> {
+    let owns = |blocks: &Vec<Ipv4Net>| blocks.iter().any(|owned| owned.contains(&block.network()));
+    ownership.iter().find(|(_, blocks)| owns(blocks)).map(|(peer, _)| *peer)
 }
 
 /// The set difference, as a minimal list of prefixes.
