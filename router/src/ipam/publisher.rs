@@ -96,7 +96,7 @@ impl Publisher {
                     return;
                 }
                 Err(error @ PublishError::Entry) => {
-                    tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod")
+                    tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod");
                 }
             }
         }
