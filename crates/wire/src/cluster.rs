@@ -4,27 +4,17 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::cluster::*;
-use crate::record::{Store, StoreId};
+use crate::record::impl_store;
 
 /// A peer's cluster details, in addition to the name in its [`crate::record::PeerRecord`]. One entry per origin.
 pub struct Affiliations;
 
-impl Store for Affiliations {
-    const ID: StoreId = StoreId(14);
-    const NAME: &'static str = "affiliations";
-    type Key = ();
-    type Value = AffiliationRecord;
-}
+impl_store!(Affiliations, id: 14, name: "affiliations", key: (), value: AffiliationRecord);
 
 /// Revocations and readmissions, by cluster name. Every node republishes them, so that they outlive their author.
 pub struct Revocations;
 
-impl Store for Revocations {
-    const ID: StoreId = StoreId(15);
-    const NAME: &'static str = "cut-offs";
-    type Key = String;
-    type Value = RevocationRecord;
-}
+impl_store!(Revocations, id: 15, name: "cut-offs", key: String, value: RevocationRecord);
 
 /// A peer's cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

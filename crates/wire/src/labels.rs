@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::labels::*;
-use crate::record::{PodKey, Store, StoreId};
+use crate::record::{PodKey, impl_store};
 
 /// Total size limit of one set in [`LabelKeys`], about 100 typical keys.
 const MAX_BYTES: usize = 4096;
@@ -16,22 +16,12 @@ const MAX_KEYS_PER_PEER: usize = 64;
 /// The label keys that a peer requests and publishes. At most one entry per origin.
 pub struct LabelRequests;
 
-impl Store for LabelRequests {
-    const ID: StoreId = StoreId(12);
-    const NAME: &'static str = "label-wishes";
-    type Key = ();
-    type Value = LabelRequest;
-}
+impl_store!(LabelRequests, id: 12, name: "label-wishes", key: (), value: LabelRequest);
 
 /// The pod labels requested by other clusters. If a key is in [`LabelRequest::told`] but not here, the pod lacks that label.
 pub struct PodLabels;
 
-impl Store for PodLabels {
-    const ID: StoreId = StoreId(13);
-    const NAME: &'static str = "pod-labels";
-    type Key = PodKey;
-    type Value = LabelRecord;
-}
+impl_store!(PodLabels, id: 13, name: "pod-labels", key: PodKey, value: LabelRecord);
 
 /// A peer's entry in [`LabelRequests`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -116,10 +106,10 @@ mod tests {
     fn label_encoding_is_stable() {
         let hex = |bytes: Vec<u8>| data_encoding::HEXLOWER.encode(&bytes);
         let asked = LabelKeys { pods: names(&["a", "b"]), namespaces: names(&["n"]) };
-        let wish = LabelRequest { told: LabelKeys { pods: names(&["c"]), ..LabelKeys::default() }, asked };
+        let request = LabelRequest { told: LabelKeys { pods: names(&["c"]), ..LabelKeys::default() }, asked };
         let label = |name: &str, value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
         let record = LabelRecord { pod: label("a", "x"), namespace: label("n", "y") };
-        insta::assert_snapshot!(hex(frame::encode(&wish)), @"01020161016201016e01016300");
+        insta::assert_snapshot!(hex(frame::encode(&request)), @"01020161016201016e01016300");
         insta::assert_snapshot!(hex(frame::encode(&record)), @"01010161017801016e0179");
     }
 
@@ -137,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_for_is_answered() {
+    fn only_requested_labels_are_returned() {
         let labels = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), String::new())).collect();
         let record = LabelRecord { pod: labels(&["app", "secret"]), namespace: labels(&["app"]) };
         let asked = LabelKeys { pods: names(&["app", "tier"]), ..LabelKeys::default() };

@@ -27,105 +27,68 @@ pub trait Store {
     type Value: Serialize + DeserializeOwned + Clone + PartialEq;
 }
 
+/// Implements [`Store`] for a marker type.
+macro_rules! impl_store {
+    ($store:ty, id: $id:literal, name: $name:literal, key: $key:ty, value: $value:ty) => {
+        impl $crate::record::Store for $store {
+            const ID: $crate::record::StoreId = $crate::record::StoreId($id);
+            const NAME: &'static str = $name;
+            type Key = $key;
+            type Value = $value;
+        }
+    };
+}
+pub(crate) use impl_store;
+
 /// Peer metadata. One entry per origin.
 pub struct Peers;
 
-impl Store for Peers {
-    const ID: StoreId = StoreId(1);
-    const NAME: &'static str = "peers";
-    type Key = ();
-    type Value = PeerRecord;
-}
+impl_store!(Peers, id: 1, name: "peers", key: (), value: PeerRecord);
 
 /// Control links of a peer, keyed by the neighbour.
 pub struct Links;
 
-impl Store for Links {
-    const ID: StoreId = StoreId(2);
-    const NAME: &'static str = "links";
-    type Key = PeerId;
-    type Value = LinkRecord;
-}
+impl_store!(Links, id: 2, name: "links", key: PeerId, value: LinkRecord);
 
 /// IPv4 address blocks that a peer owns or has transferred, keyed by prefix.
 pub struct Ring;
 
-impl Store for Ring {
-    const ID: StoreId = StoreId(3);
-    const NAME: &'static str = "ring";
-    type Key = Ipv4Net;
-    type Value = RingBlock;
-}
+impl_store!(Ring, id: 3, name: "ring", key: Ipv4Net, value: RingBlock);
 
 /// Pods of a peer, keyed by sandbox and interface.
 pub struct Pods;
 
-impl Store for Pods {
-    const ID: StoreId = StoreId(4);
-    const NAME: &'static str = "pods";
-    type Key = PodKey;
-    type Value = PodRecord;
-}
+impl_store!(Pods, id: 4, name: "pods", key: PodKey, value: PodRecord);
 
 /// A coarse hint of a peer's free addresses, separate from ownership.
 pub struct FreeSpace;
 
-impl Store for FreeSpace {
-    const ID: StoreId = StoreId(5);
-    const NAME: &'static str = "free-space";
-    type Key = ();
-    type Value = FreeSpaceRecord;
-}
+impl_store!(FreeSpace, id: 5, name: "free-space", key: (), value: FreeSpaceRecord);
 
 /// The witnesses (Paxos acceptors) of each peer's ownership record. One entry per current or former block owner.
 pub struct WitnessSets;
 
-impl Store for WitnessSets {
-    const ID: StoreId = StoreId(6);
-    const NAME: &'static str = "deeds";
-    type Key = ();
-    type Value = WitnessSetRecord;
-}
+impl_store!(WitnessSets, id: 6, name: "deeds", key: (), value: WitnessSetRecord);
 
 /// Pending and completed removals started by a peer, keyed by the removed peer.
 pub struct Removals;
 
-impl Store for Removals {
-    const ID: StoreId = StoreId(7);
-    const NAME: &'static str = "removals";
-    type Key = PeerId;
-    type Value = RemovalRecord;
-}
+impl_store!(Removals, id: 7, name: "removals", key: PeerId, value: RemovalRecord);
 
 /// A peer's voter set for ring bootstrap. One entry per origin, until it has a ring.
 pub struct Seeds;
 
-impl Store for Seeds {
-    const ID: StoreId = StoreId(8);
-    const NAME: &'static str = "seeds";
-    type Key = ();
-    type Value = SeedsRecord;
-}
+impl_store!(Seeds, id: 8, name: "seeds", key: (), value: SeedsRecord);
 
 /// Static DNS records added on a peer, keyed by name relative to the mesh domain.
 pub struct Names;
 
-impl Store for Names {
-    const ID: StoreId = StoreId(9);
-    const NAME: &'static str = "names";
-    type Key = String;
-    type Value = Vec<NameRecord>;
-}
+impl_store!(Names, id: 9, name: "names", key: String, value: Vec<NameRecord>);
 
 /// A peer's multicast subscriptions, keyed by group.
 pub struct Groups;
 
-impl Store for Groups {
-    const ID: StoreId = StoreId(10);
-    const NAME: &'static str = "groups";
-    type Key = IpAddr;
-    type Value = GroupRecord;
-}
+impl_store!(Groups, id: 10, name: "groups", key: IpAddr, value: GroupRecord);
 
 /// The metadata that a peer publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::service::*;
-use crate::record::{Store, StoreId};
+use crate::record::impl_store;
 
 /// Longest label of a host name (RFC 1035, 2.3.4).
 pub const MAX_LABEL_LEN: usize = 63;
@@ -14,12 +14,7 @@ pub const MAX_LABEL_LEN: usize = 63;
 /// publisher is needed.
 pub struct Services;
 
-impl Store for Services {
-    const ID: StoreId = StoreId(11);
-    const NAME: &'static str = "services";
-    type Key = ServiceKey;
-    type Value = ServiceRecord;
-}
+impl_store!(Services, id: 11, name: "services", key: ServiceKey, value: ServiceRecord);
 
 /// Name of a Service. The same name in two clusters is the same Service, by the rules of Kubernetes' multi-cluster Services (KEP-1645).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
