@@ -4,7 +4,7 @@
 //! effects. Every reply is therefore durable, and a slow disk delays leases but not heartbeats. [`Allocator`] is the
 //! thread's handle.
 
-mod lend;
+mod handover;
 mod liveness;
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ use meshwork_wire::record::PodKey;
 use meshwork_wire::{Incarnation, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
-pub use lend::Lent;
+pub use handover::Lent;
 pub use liveness::LivenessMarker;
 #[doc(hidden)]
 pub use liveness::{sign_again, some_sign};

@@ -15,7 +15,7 @@ use meshwork_wire::record::PodKey;
 use meshwork_wire::{Incarnation, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
-use super::lend::{Borrower, Returned, reject_waiting};
+use super::handover::{Handover, Outcome, reject_waiting};
 use super::liveness::{LivenessMarker, RENEW_INTERVAL};
 use super::{AddressEvent, StoreError, View};
 use crate::store::{Update, WriteReply};
@@ -33,7 +33,7 @@ pub(super) enum Request {
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     Write { update: Update, reply: WriteReply },
-    Lend(Borrower),
+    Handover(Handover),
 }
 
 /// The caller that waits for a token.
@@ -111,13 +111,13 @@ impl Worker {
                 self.decide(Input::StoodStill);
             }
             match received {
-                Ok(Request::Lend(borrower)) => {
+                Ok(Request::Handover(handover)) => {
                     self.update_marker();
                     let (mut later, owned) = (Vec::new(), self.view.load().status.owned);
-                    match borrower.lend(&self.state, || reject_waiting(requests, &mut later, owned)) {
-                        Returned::Unchanged => later.into_iter().for_each(|request| self.request(request)),
-                        Returned::Failed(error) => self.send_event(AddressEvent::Lost(error)),
-                        Returned::Never => return,
+                    match handover.run(&self.state, || reject_waiting(requests, &mut later, owned)) {
+                        Outcome::Reopened => later.into_iter().for_each(|request| self.request(request)),
+                        Outcome::Failed(error) => self.send_event(AddressEvent::Lost(error)),
+                        Outcome::HandedOver => return,
                     }
                 }
                 Ok(request) => self.request(request),
@@ -169,7 +169,7 @@ impl Worker {
                 self.decide(Input::Leave { token, deadline });
             }
             // Handled in `run`.
-            Request::Lend(_) => {}
+            Request::Handover(_) => {}
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
             Request::Above(incarnation) => self.go_on_above(incarnation),
             Request::Write { update, reply } => {

@@ -1,4 +1,4 @@
-//! Lends the state directory to a successor during a takeover.
+//! Hands the state directory over to a successor during a takeover.
 //!
 //! The allocator pauses between two transactions. Queued requests run if the directory comes back and fail otherwise.
 //! If a failed successor hangs and keeps the directory, forwarding continues and requests get a retryable error.
@@ -17,7 +17,7 @@ use super::{Allocator, MAX_QUEUED_REQUESTS, StoreError, gone};
 /// How long requests wait for a failed successor to exit.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between attempts to reopen the directory.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A guard for the lent directory. Dropping it takes the directory back.
 #[derive(Debug)]
@@ -39,56 +39,56 @@ impl Allocator {
     pub async fn lend(&self) -> Result<Lent, LeaseError> {
         let (lent, is_lent) = oneshot::channel();
         let (keep, kept) = sync_channel(1);
-        self.request(Request::Lend(Borrower { lent, kept }))?;
+        self.request(Request::Handover(Handover { lent, kept }))?;
         is_lent.await.map_err(|_| gone())?.map(|()| Lent(keep))
     }
 }
 
 /// A request to lend the directory.
-pub(super) struct Borrower {
+pub(super) struct Handover {
     lent: oneshot::Sender<Result<(), LeaseError>>,
     /// Receives a message if the successor keeps the directory, and closes otherwise.
     kept: Receiver<()>,
 }
 
-/// The outcome of a loan.
-pub(super) enum Returned {
+/// The outcome of a handover.
+pub(super) enum Outcome {
     /// It was reopened.
-    Unchanged,
+    Reopened,
     /// It cannot be opened again.
     Failed(StateError),
     /// It belongs to another process now.
-    Never,
+    HandedOver,
 }
 
-impl Borrower {
+impl Handover {
     /// Lends the directory and waits for the outcome. Calls `meanwhile` repeatedly while a failed successor still holds
     /// it.
-    pub(super) fn lend(self, state: &NodeState, meanwhile: impl FnMut()) -> Returned {
+    pub(super) fn run(self, state: &NodeState, meanwhile: impl FnMut()) -> Outcome {
         // If the requester is gone, the directory comes back at once.
         let _ = self.lent.send(state.lend().map_err(|error| LeaseError::Storage(error.to_string())));
         match self.kept.recv() {
-            Ok(()) => Returned::Never,
+            Ok(()) => Outcome::HandedOver,
             Err(_) => take_back(state, meanwhile),
         }
     }
 }
 
-fn take_back(state: &NodeState, mut meanwhile: impl FnMut()) -> Returned {
-    let (asked, mut told) = (Instant::now(), false);
+fn take_back(state: &NodeState, mut meanwhile: impl FnMut()) -> Outcome {
+    let (started, mut logged) = (Instant::now(), false);
     loop {
         match state.take_back() {
-            Ok(()) => return Returned::Unchanged,
-            Err(StateError::InUse { .. }) if asked.elapsed() < RETURN_TIMEOUT => {}
+            Ok(()) => return Outcome::Reopened,
+            Err(StateError::InUse { .. }) if started.elapsed() < RETURN_TIMEOUT => {}
             Err(error @ StateError::InUse { .. }) => {
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut logged, true) {
                     tracing::error!(%error, "cannot lease addresses until the failed successor exits; forwarding continues");
                 }
                 meanwhile();
             }
-            Err(error) => return Returned::Failed(error),
+            Err(error) => return Outcome::Failed(error),
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -111,7 +111,7 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         Request::Remove { reply, .. } => drop(reply.send(Err(RemovalError::NotReady(reason())))),
         Request::Leave { reply, .. } => drop(reply.send(Err(LeaveError { addresses: owned, reason: reason() }))),
         Request::Write { reply, .. } => drop(reply.send(Err(StoreError::Busy))),
-        Request::Lend(borrower) => drop(borrower.lent.send(Err(LeaseError::Storage(reason())))),
+        Request::Handover(handover) => drop(handover.lent.send(Err(LeaseError::Storage(reason())))),
         request @ (Request::Input(_) | Request::CatchUp { .. } | Request::Above(_)) => return Some(request),
     }
     None
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_borrower_that_hangs_keeps_nobody_waiting_and_ends_nothing() {
+    fn requests_are_rejected_while_a_hung_successor_holds_the_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         let open = || NodeState::open(directory.path(), &mut crate::random::fill);
         let state = open().expect("opened");
@@ -133,20 +133,20 @@ mod tests {
         thread::scope(|scope| {
             scope.spawn(|| {
                 while is_lent.try_recv().is_err() {
-                    thread::sleep(PAUSE);
+                    thread::sleep(RETRY_INTERVAL);
                 }
                 let hangs = open().expect("lent");
                 drop(keep);
-                thread::sleep(RETURN_TIMEOUT + PAUSE * 20);
+                thread::sleep(RETURN_TIMEOUT + RETRY_INTERVAL * 20);
                 drop(hangs);
             });
-            let returned = Borrower { lent, kept }.lend(&state, || {
+            let outcome = Handover { lent, kept }.run(&state, || {
                 let (reply, mut answer) = oneshot::channel();
                 ask.send(Request::Release { sandbox: "pod".into(), interface: None, reply }).expect("room");
                 reject_waiting(&requests, &mut later, 0);
                 refused += u32::from(matches!(answer.try_recv(), Ok(Err(LeaseError::WaitingForRing(_)))));
             });
-            assert!(matches!(returned, Returned::Unchanged));
+            assert!(matches!(outcome, Outcome::Reopened));
         });
         assert!(refused > 0 && later.is_empty());
     }
