@@ -6,7 +6,7 @@ mod versions;
 
 use std::time::Duration;
 
-use meshwork_api::model::{Peers, Status};
+use meshwork_api::model::{PeerState, Peers, Status};
 use meshwork_lab::{Host, Pod, Progress, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -27,7 +27,8 @@ fn healthy(host: &Host) {
         let Ok(Status { healthy, reasons, .. }) = host.get("/v1/status") else {
             return Ok(Progress::Missing(host.log_tail()));
         };
-        let alone = host.get::<Peers>("/v1/peers")?.peers.len() < 2;
+        let peers = host.get::<Peers>("/v1/peers")?.peers;
+        let alone = peers.iter().all(|peer| peer.is_self || peer.state != PeerState::Alive);
         Ok(if healthy && !alone { Progress::Done(()) } else { Progress::Missing(format!("{reasons:?}")) })
     })
     .unwrap();
