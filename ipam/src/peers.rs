@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use ipnet::Ipv4Net;
 use meshwork_wire::record::Ranges;
 use meshwork_wire::{MemberState, PeerId};
 
@@ -19,6 +20,14 @@ pub(crate) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on following removers that were removed in turn. Two sides of a partition can remove each other.
 const MAX_REMOVER_CHAIN: usize = 8;
 
+/// A peer that has been seen alive.
+#[derive(Debug)]
+struct RosterEntry {
+    range: Ipv4Net,
+    /// When it was first seen, or when this incarnation started if that is later.
+    since: Instant,
+}
+
 /// This node's knowledge of the other members.
 #[derive(Debug)]
 pub(crate) struct Peers {
@@ -28,8 +37,8 @@ pub(crate) struct Peers {
     /// Members that sent a message. Gossip can reach a peer that messages cannot.
     responsive: BTreeSet<PeerId>,
     last_seen: BTreeMap<PeerId, Instant>,
-    /// Peers that this or an earlier incarnation has seen alive, until they are removed.
-    roster: BTreeSet<PeerId>,
+    /// Peers that this or an earlier incarnation has seen alive, until their removal is settled.
+    roster: BTreeMap<PeerId, RosterEntry>,
     /// Ranges of the members that are alive.
     ranges: BTreeMap<PeerId, Ranges>,
     /// When a member last became reachable.
@@ -50,7 +59,7 @@ impl Peers {
             alive: BTreeSet::new(),
             responsive: BTreeSet::new(),
             last_seen: BTreeMap::new(),
-            roster: BTreeSet::new(),
+            roster: BTreeMap::new(),
             ranges: BTreeMap::new(),
             last_arrival: now,
             synced: false,
@@ -67,7 +76,9 @@ impl Peers {
         let any_arrived = !alive.is_subset(&self.alive);
         if any_arrived {
             self.last_arrival = now;
-            self.roster.extend(alive.difference(&self.alive));
+        }
+        for (peer, Ranges { v4, .. }) in &self.ranges {
+            self.roster.entry(*peer).or_insert(RosterEntry { range: *v4, since: now }).range = *v4;
         }
         self.last_seen.extend(self.alive.difference(&alive).map(|peer| (*peer, now)));
         self.responsive.retain(|peer| alive.contains(peer));
@@ -91,7 +102,9 @@ impl Peers {
         self.removed = latest.keys().copied().collect();
         self.removals = latest;
         for peer in self.removed.difference(&self.alive) {
-            self.roster.remove(peer);
+            if self.is_settled(snapshot, *peer) {
+                self.roster.remove(peer);
+            }
         }
         changed
     }
@@ -105,12 +118,31 @@ impl Peers {
         self.last_seen.insert(peer, now);
     }
 
-    pub(crate) fn remember(&mut self, peers: impl IntoIterator<Item = PeerId>) {
-        self.roster.extend(peers.into_iter().filter(|peer| *peer != self.me && !self.removed.contains(peer)));
+    pub(crate) fn remember(&mut self, since: Instant, peers: impl IntoIterator<Item = (PeerId, Ipv4Net)>) {
+        let others = peers.into_iter().filter(|(peer, _)| *peer != self.me);
+        self.roster.extend(others.map(|(peer, range)| (peer, RosterEntry { range, since })));
     }
 
-    pub(crate) fn roster(&self) -> &BTreeSet<PeerId> {
-        &self.roster
+    /// The peers that have been seen alive, unless they are removed and unreachable.
+    pub(crate) fn roster(&self) -> impl Iterator<Item = &PeerId> {
+        self.roster.keys().filter(|peer| !self.is_gone(**peer))
+    }
+
+    /// Since when this incarnation has known that a peer was once alive.
+    pub(crate) fn known_since(&self, peer: PeerId) -> Option<Instant> {
+        self.roster.get(&peer).map(|entry| entry.since)
+    }
+
+    /// A peer's last known IPv4 range.
+    pub(crate) fn range_of(&self, peer: PeerId) -> Option<Ipv4Net> {
+        self.get(peer).and_then(|member| Some(member.ranges?.v4)).or_else(|| Some(self.roster.get(&peer)?.range))
+    }
+
+    /// Whether a peer's latest remover has emptied its record.
+    pub(crate) fn is_settled(&self, snapshot: &Snapshot, peer: PeerId) -> bool {
+        let Some(Ballot { writer, .. }) = self.removal_ballot(peer) else { return false };
+        let removals = self.get(writer).map_or(&snapshot.removals, |member| &member.removals);
+        removals.get(&peer).is_some_and(|removal| removal.settled)
     }
 
     pub(crate) fn mark_synced(&mut self) {

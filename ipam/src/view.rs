@@ -59,13 +59,25 @@ impl View<'_> {
         self.peers.ranges().get(&peer).is_some_and(|ranges| ranges.v4 == self.config.range4)
     }
 
-    /// All nodes that are reachable or not removed, except `excluded`. Gossip forgets dead peers when the whole mesh
-    /// restarts, so the ring and the snapshot are consulted too.
+    /// Whether a peer, reachable or not, is known to use another IPv4 range, and so holds no block of this ring.
+    pub(crate) fn has_other_range(&self, peer: PeerId) -> bool {
+        self.peers.range_of(peer).is_some_and(|range| range != self.config.range4)
+    }
+
+    /// Whether gossip shows that a peer has drained and owns nothing.
+    pub(crate) fn has_drained(&self, peer: PeerId) -> bool {
+        self.peers.get(peer).is_some_and(|member| member.deed.leaves) && !self.ring.is_owner(peer)
+    }
+
+    /// All other nodes that may share a range with `excluded` and are reachable or not removed. Gossip forgets dead
+    /// peers when the whole mesh restarts, so the ring and the snapshot are consulted too.
     pub(crate) fn all_nodes_except(&self, excluded: PeerId) -> BTreeSet<PeerId> {
         let witnesses = self.snapshot.deed.iter().flat_map(LocalRecord::acceptors);
         let stored = self.snapshot.wards.keys().chain(witnesses).chain(self.peers.roster());
         let known = self.peers.members().keys().chain(self.ring.owners()).chain(stored).copied();
-        let all = known.filter(|peer| !self.peers.is_gone(*peer)).chain([self.me]);
+        let range = self.peers.range_of(excluded).unwrap_or(self.config.range4);
+        let in_range = known.filter(|peer| self.peers.range_of(*peer).is_none_or(|other| other == range));
+        let all = in_range.filter(|peer| !self.peers.is_gone(*peer)).chain([self.me]);
         all.filter(|peer| *peer != excluded).collect()
     }
 }

@@ -159,10 +159,10 @@ impl Ipam {
         self.mode = mode;
     }
 
-    /// Adds the peers that earlier incarnations knew. They count towards majorities and can be removed, even if gossip
-    /// has forgotten them. Call it at startup.
-    pub fn remember_peers(&mut self, peers: impl IntoIterator<Item = PeerId>) {
-        self.peers.remember(peers);
+    /// Adds the peers that earlier incarnations knew, with their IPv4 ranges. They can be removed even if gossip has
+    /// forgotten them, and those of this node's range count towards majorities. Call it at startup.
+    pub fn remember_peers(&mut self, peers: impl IntoIterator<Item = (PeerId, Ipv4Net)>) {
+        self.peers.remember(self.started, peers);
     }
 
     /// Removes peers that a majority has been unable to reach for this long, and for at least [`crate::DEAD_AFTER`].

@@ -235,6 +235,7 @@ fn lost_at(view: &View<'_>, witness: PeerId) -> Option<Instant> {
 
 fn live_acceptors<'a>(view: &View<'a>, local: &'a LocalRecord) -> impl Iterator<Item = PeerId> {
     let others = uses_majority(view, local).then(|| view.peers.alive()).into_iter().flatten();
+    let others = others.filter(|peer| view.shares_range(**peer));
     local.acceptors().filter(|witness| view.peers.is_alive(**witness)).chain(others).copied()
 }
 

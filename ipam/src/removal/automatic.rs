@@ -14,7 +14,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drained peer must be unreachable. It owns nothing, so it loses nothing if it was only restarting.
 const DEPARTURE_DELAY: Duration = Duration::from_secs(2);
 
-/// Extra delay per reachable node with a lower ID, so that removers rarely compete.
+/// Extra delay per reachable node of this range with a lower ID, so that removers rarely compete.
 const STAGGER: Duration = Duration::from_secs(3);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -68,7 +68,8 @@ impl AutoRemoval {
         let in_majority = view.confirmed && voters.more_than_half(|node| view.peers.is_reachable(node));
         self.majority_since = in_majority.then(|| self.majority_since.unwrap_or(view.now));
         self.retry_at.retain(|_, at| view.now < *at);
-        let stagger = STAGGER * view.peers.alive().range(..view.me).count() as u32;
+        let stagger =
+            STAGGER * view.peers.alive().range(..view.me).filter(|peer| view.shares_range(**peer)).count() as u32;
         for (peer, absent) in voters.iter().filter_map(|peer| Some((peer, view.absent_since(peer)?))) {
             let Some((trigger, delay)) = self.trigger(view, peer) else { continue };
             self.scan_at = Some(view.now + SCAN_INTERVAL);
@@ -90,7 +91,7 @@ impl AutoRemoval {
         if view.peers.is_removed(peer) || !is_in_range(view, peer) {
             return None;
         }
-        match view.peers.get(peer).filter(|member| member.deed.leaves && !view.ring.is_owner(peer)) {
+        match view.peers.get(peer).filter(|_| view.has_drained(peer)) {
             Some(member) if !view.is_strict() => {
                 Some((Trigger::Departed { round: member.deed.round }, DEPARTURE_DELAY))
             }
@@ -101,8 +102,8 @@ impl AutoRemoval {
 
 /// Whether a peer used this node's range. Clusters with other ranges reclaim their own blocks.
 fn is_in_range(view: &View<'_>, peer: PeerId) -> bool {
-    match (view.peers.get(peer).and_then(|member| member.ranges), view.snapshot.record_of(peer)) {
-        (Some(ranges), _) => ranges.v4 == view.config.range4,
+    match (view.peers.range_of(peer), view.snapshot.record_of(peer)) {
+        (Some(range), _) => range == view.config.range4,
         (None, Some(record)) => Some(record.ring) == view.ring.id(),
         (None, None) => view.peers.ranges().values().all(|ranges| ranges.v4 == view.config.range4),
     }

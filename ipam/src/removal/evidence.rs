@@ -29,12 +29,18 @@ pub(super) fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -
 }
 
 /// Whether the promises cover the writes that a majority committed in place of the witnesses.
-pub(super) fn covers_majority_writes(view: &View<'_>, prepare: &PreparePhase) -> bool {
-    view.is_strict() || Voters::new(view).at_least_half(|node| prepare.has_promise(node))
+pub(super) fn covers_majority_writes(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+    view.is_strict() || Voters::of_owner(view, peer).at_least_half(|node| prepare.has_promise(node))
 }
 
 pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
     Voters::new(view).more_than_half(|node| prepare.has_promise(node))
+}
+
+/// Whether every node that has not promised has drained or is removed. Even if such nodes are running in another
+/// partition, they have no donor there.
+pub(super) fn lacks_only_departed(view: &View<'_>, prepare: &PreparePhase) -> bool {
+    prepare.missing().into_iter().all(|node| view.has_drained(node) || view.peers.is_gone(node))
 }
 
 /// Whether the promises bear out the cause of an automatic removal, which came from gossip.

@@ -14,7 +14,9 @@ use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, OwnershipRecord, Transfer};
 use crate::peers::{Peers, list_peers};
 use crate::removal::automatic::Trigger;
-use crate::removal::evidence::{confirms, covers_majority_writes, has_majority, is_fenced, witnesses_suffice};
+use crate::removal::evidence::{
+    confirms, covers_majority_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
+};
 use crate::removal::write::{CommittedWrite, Evidence, WritePhase};
 use crate::snapshot::Change;
 use crate::view::View;
@@ -250,7 +252,7 @@ impl PendingRemoval {
         // A repeated removal looks for blocks that the witnesses did not know of.
         let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
         let is_justified = self.trigger.is_none_or(|trigger| confirms(view, prepare, trigger));
-        let evidence = if has_quorum && is_justified && covers_majority_writes(view, prepare) {
+        let evidence = if has_quorum && is_justified && covers_majority_writes(view, peer, prepare) {
             Evidence::Quorum
         } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
             self.restart();
@@ -266,11 +268,14 @@ impl PendingRemoval {
             Evidence::Forced
         } else {
             // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
-            let is_declared_dead = self.is_requested && !matches!(self.trigger, Some(Trigger::Departed { .. }));
+            let is_supported = || match self.trigger {
+                Some(Trigger::Departed { .. }) => lacks_only_departed(view, prepare),
+                Some(Trigger::Dead) | None => has_quorum || has_majority(view, prepare),
+            };
             let is_stuck = view.now >= self.started + DEFERRAL_TIMEOUT
                 && prepare.missing().iter().any(|node| !view.peers.is_reachable(*node));
             let may_defer = !view.is_strict() && !view.peers.is_alive(peer) && !view.peers.is_removed(peer);
-            if is_declared_dead && is_stuck && may_defer && (has_quorum || has_majority(view, prepare)) {
+            if self.is_requested && is_stuck && may_defer && is_supported() {
                 store_removal(view, peer, prepare.ballot().round, out);
             }
             return Progress::Waiting;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meshwork_ipam::{Init, RemovalError, StatusState};
+use meshwork_ipam::{Init, Input, RemovalError, StatusState};
 
 use crate::mesh::random::seed;
 use crate::mesh::schedule::FaultModel;
@@ -117,19 +117,125 @@ fn a_majority_transfers_joins_replaces_witnesses_and_removes() {
     }
 }
 
-#[test]
-fn bypassed_witnesses_cannot_reclaim_a_block_whose_transfer_they_missed() {
+/// Node 0 transfers a block while two of its witnesses are partitioned, and is destroyed. Returns those witnesses.
+fn bypass_witnesses() -> (World, Vec<usize>) {
     let mut world = mesh(5, Settings::AVAILABLE);
     let minority = witnesses(&world, 0)[..2].to_vec();
     minority.iter().for_each(|node| world.partition(*node, 1));
     world.run_for(11);
-    let (recipient, before) = (others(&world, &minority)[1], owned(&world, &minority));
+    let recipient = others(&world, &minority)[1];
     outgrow(&mut world, recipient);
     world.destroy(0);
-    assert!(remove(&mut world, minority[0], 0).is_err());
-    assert_eq!(owned(&world, &minority), before);
+    (world, minority)
+}
+
+fn assert_removal_is_deferred(world: &mut World, by: usize) {
+    let before = owned(world, &[by]);
+    assert_eq!(remove(world, by, 0), Err(RemovalError::Unfinished(world.id(0))));
+    world.run_for(15);
+    assert_eq!(owned(world, &[by]), before);
+}
+
+fn assert_range_is_reclaimed(mut world: World) {
     world.converge();
+    assert_eq!(owned(&world, &others(&world, &[0])), RANGE_SIZE);
     world.assert_invariants();
+}
+
+#[test]
+fn bypassed_witnesses_cannot_reclaim_a_block_whose_transfer_they_missed() {
+    let (mut world, minority) = bypass_witnesses();
+    assert_removal_is_deferred(&mut world, minority[0]);
+    assert_range_is_reclaimed(world);
+}
+
+/// Gossip no longer shows the peer as an owner. After the second power cut, it is not a stored peer either.
+#[test]
+fn a_deferred_removal_does_not_turn_a_minority_into_half() {
+    let (mut world, minority) = bypass_witnesses();
+    for _ in 0..2 {
+        world.power_cycle(1);
+        minority.iter().for_each(|node| world.input(*node, Input::Trust));
+        world.run_for(31);
+        assert_removal_is_deferred(&mut world, minority[0]);
+    }
+    assert_range_is_reclaimed(world);
+}
+
+#[test]
+fn a_newcomer_does_not_turn_a_minority_into_half() {
+    for newcomer_removes in [false, true] {
+        let (mut world, minority) = bypass_witnesses();
+        let newcomer = world.add(Init::Join, world.nodes[0].range, 1);
+        world.run_for(31);
+        assert_removal_is_deferred(&mut world, if newcomer_removes { newcomer } else { minority[0] });
+        assert_range_is_reclaimed(world);
+    }
+}
+
+/// Adds six nodes with a range of their own.
+fn add_cluster(world: &mut World) -> Vec<usize> {
+    let inits = [Init::Seed].into_iter().chain([Init::Join; 5]);
+    let cluster: Vec<usize> = inits.map(|init| world.add(init, "10.10.0.0/20".parse().unwrap(), 0)).collect();
+    world.run_for(15);
+    assert_eq!(owned(world, &cluster), RANGE_SIZE);
+    cluster
+}
+
+#[test]
+fn an_unreachable_cluster_with_another_range_blocks_no_majority() {
+    for (nodes, reboots) in [(3, false), (3, true), (5, true)] {
+        let mut world = mesh(nodes, AUTOSCALING);
+        let mut lost = add_cluster(&mut world);
+        lost.extend([0].into_iter().chain(witnesses(&world, 0)).take(nodes / 2));
+        lost.iter().for_each(|node| world.destroy(*node));
+        let alive = if reboots { power_cut(&mut world, &lost) } else { others(&world, &lost) };
+        world.run_for(13);
+        assert!(alive.iter().all(|node| world.ipam(*node).is_proven()));
+        world.run_for(120);
+        assert_eq!(owned(&world, &alive), RANGE_SIZE);
+        assert!(world.nodes[nodes..].iter().all(|node| !node.may_be_removed));
+    }
+}
+
+#[test]
+fn a_reachable_cluster_with_another_range_provides_no_majority() {
+    let mut world = mesh(3, AUTOSCALING);
+    add_cluster(&mut world);
+    [1, 2].into_iter().for_each(|node| world.partition(node, 1));
+    world.run_for(100);
+    assert_eq!((removals(&world, &[0]), removals(&world, &[1, 2])), (0, 1));
+    world.power_cycle(0);
+    world.run_for(20);
+    assert!(leases_at_once(&mut world, 0) && !world.ipam(0).is_proven());
+}
+
+#[test]
+fn a_cluster_with_another_range_does_not_delay_a_removal() {
+    let mut world = mesh(2, Settings::AVAILABLE);
+    let (leaver, remover) = if world.id(0) < world.id(1) { (0, 1) } else { (1, 0) };
+    assert!(add_cluster(&mut world).iter().any(|node| world.id(*node) < world.id(remover)));
+    world.leave(leaver, TIMEOUT);
+    world.run_for(11);
+    world.power_off(leaver);
+    world.run_for(5);
+    assert_eq!(removals(&world, &[remover]), 1);
+}
+
+#[test]
+fn a_majority_that_leaves_at_once_is_removed() {
+    for (nodes, leavers) in [(3, 2), (5, 3), (5, 4)] {
+        let mut world = mesh(nodes, Settings::AVAILABLE);
+        (0..leavers).for_each(|node| world.leave(node, 2 * TIMEOUT));
+        world.run_for(21);
+        (0..leavers).for_each(|node| world.destroy(node));
+        world.run_for(15);
+        assert!(world.nodes[..leavers].iter().all(|node| node.is_removed), "{leavers} of {nodes}");
+        let joiner = world.join();
+        world.run_for(5);
+        assert!(leases_at_once(&mut world, joiner));
+        world.assert_invariants();
+    }
 }
 
 #[test]

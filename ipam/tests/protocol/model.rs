@@ -5,9 +5,9 @@
 
 use crate::mesh::bugs::Bug;
 use crate::mesh::random::{schedules, seed};
-use crate::mesh::scenarios::scenario;
+use crate::mesh::scenarios::{outage, scenario};
 use crate::mesh::schedule::FaultModel;
-use crate::mesh::shrink::{report, run, run_all};
+use crate::mesh::shrink::{report, run, run_all, run_generated};
 use crate::mesh::{Settings, Stats};
 
 /// Schedules in which both sides of a partition remove the same node. Most produce a duplicate.
@@ -36,6 +36,16 @@ fn no_address_is_held_twice_and_none_is_lost() {
 fn unconfirmed_leases_collide_only_if_a_removed_node_runs_again() {
     let stats = run_safe(Settings::AVAILABLE);
     assert!(stats.unconfirmed >= schedules() / 20, "{stats:?}");
+}
+
+#[test]
+fn removals_after_partitions_and_power_cuts_take_no_block_from_a_running_node() {
+    for (settings, count) in
+        [(Settings::AVAILABLE, schedules().div_ceil(4)), (Settings::STRICT, schedules().div_ceil(20))]
+    {
+        let stats = run_generated(count, |seed| outage(settings, seed));
+        assert!(stats.transfers > count && stats.granted > count, "{stats:?}");
+    }
 }
 
 #[test]

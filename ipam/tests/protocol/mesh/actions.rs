@@ -27,6 +27,7 @@ impl World {
             Action::Run(seconds) => self.run_for(seconds),
             Action::Kill(node) => self.crash(node),
             Action::PowerOff(node) => self.power_off(node),
+            Action::PowerCycle(node) => self.power_cycle(self.nodes[node].side),
             Action::Start(node) => {
                 let down = |node: &usize| self.nodes[*node].ipam.is_none();
                 if let Some(node) = self.from(node).find(down) {

@@ -129,8 +129,7 @@ impl World {
             let Some(seen) = self.liveness(is_linked, is_known, before) else { continue };
             is_stale |= before.is_none_or(|before| before.state != seen.state);
             if is_linked {
-                let peer = self.id(other);
-                self.nodes[node].roster.insert(peer);
+                self.nodes[node].roster.insert(other);
             } else {
                 self.nodes[node].synced.remove(&other);
             }
@@ -142,6 +141,18 @@ impl World {
             let members: BTreeMap<_, _> = members.collect();
             self.input(node, Input::Members(members));
         }
+    }
+
+    /// Deletes the stored peers that a node sees as removed and unreachable.
+    pub fn prune_roster(&mut self, node: usize) {
+        let this = &self.nodes[node];
+        let is_kept = |peer: &usize| {
+            let (id, round) = (self.id(*peer), this.replicas.get(peer).map_or(0, |state| state.deed.round));
+            let mut removals = this.replicas.values().chain([&this.own]).filter_map(|state| state.removals.get(&id));
+            let is_alive = this.seen.get(peer).is_some_and(|seen| seen.state == MemberState::Alive);
+            is_alive || removals.all(|removal| removal.round <= round)
+        };
+        self.nodes[node].roster = this.roster.iter().copied().filter(is_kept).collect();
     }
 
     fn liveness(&self, is_linked: bool, is_known: bool, before: Option<Seen>) -> Option<Seen> {
@@ -163,7 +174,7 @@ impl World {
             key: self.nodes[other].identity.public_key(),
             state: seen.state,
             free: state.free,
-            ranges: Some(Ranges { v4: self.range, v6: range6() }),
+            ranges: Some(Ranges { v4: self.nodes[other].range, v6: range6() }),
             own6: None,
             deed: state.deed.clone(),
             removals: state.removals.clone(),

@@ -122,8 +122,8 @@ impl World {
         bug: Option<Bug>,
         is_traced: bool,
     ) -> Self {
-        let now = Instant::now();
-        let nodes: Vec<Node> = inits.iter().enumerate().map(|(index, init)| Node::new(index, *init)).collect();
+        let (now, range) = (Instant::now(), range.parse().unwrap());
+        let nodes: Vec<Node> = inits.iter().enumerate().map(|(index, init)| Node::new(index, *init, range)).collect();
         let peers = nodes.iter().map(|node| node.id).collect();
         let mut world = Self {
             settings,
@@ -135,7 +135,7 @@ impl World {
             separate_rings: false,
             tainted: BTreeSet::new(),
             stats: Stats::default(),
-            range: range.parse().unwrap(),
+            range,
             in_flight: Vec::new(),
             tokens: 0,
             processes: 0,
@@ -151,8 +151,13 @@ impl World {
 
     /// Starts a new machine that joins the mesh.
     pub fn join(&mut self) -> usize {
+        self.add(Init::Join, self.range, 0)
+    }
+
+    /// Starts a new machine with any range, on one side of a partition.
+    pub fn add(&mut self, init: Init, range: Ipv4Net, side: usize) -> usize {
         let node = self.nodes.len();
-        self.nodes.push(Node::new(node, Init::Join));
+        self.nodes.push(Node { side, ..Node::new(node, init, range) });
         self.start(node);
         node
     }

@@ -63,11 +63,12 @@ pub struct Node {
     pub identity: Arc<Identity>,
     pub id: PeerId,
     pub init: Init,
+    pub range: Ipv4Net,
     pub disk: Snapshot,
     pub incarnation: u64,
     pub backup: Option<Disk>,
-    /// The peers that the daemon has stored.
-    pub roster: BTreeSet<PeerId>,
+    /// The peers that the daemon has stored, from first contact until it learns of their removal.
+    pub roster: BTreeSet<usize>,
     /// Counts boots; nothing runs while the machine is off.
     pub boot: u8,
     pub is_off: bool,
@@ -113,12 +114,13 @@ pub fn identity(node: usize) -> Identity {
 }
 
 impl Node {
-    pub fn new(index: usize, init: Init) -> Self {
+    pub fn new(index: usize, init: Init, range: Ipv4Net) -> Self {
         let identity = Arc::new(identity(index));
         Self {
             id: identity.peer_id(),
             identity,
             init,
+            range,
             disk: Snapshot::default(),
             incarnation: 0,
             backup: None,

@@ -32,7 +32,7 @@ impl World {
         let config = Config {
             identity: Arc::clone(&this.identity),
             incarnation: Incarnation(incarnation),
-            range4: self.range,
+            range4: this.range,
             range6: range6(),
             init: this.init,
             resumed,
@@ -42,7 +42,9 @@ impl World {
         match Ipam::restore(config, self.nodes[node].disk.clone(), self.now) {
             Ok(mut ipam) => {
                 ipam.set_recovery_mode(self.settings.mode);
-                ipam.remember_peers(self.nodes[node].roster.iter().copied());
+                ipam.remember_peers(
+                    self.nodes[node].roster.iter().map(|peer| (self.id(*peer), self.nodes[*peer].range)),
+                );
                 self.settings.remove_dead_after.into_iter().for_each(|timeout| ipam.remove_dead_after(timeout));
                 self.nodes[node].ipam = Some(ipam);
             }
@@ -74,6 +76,7 @@ impl World {
 
     /// `is_known` says whether the liveness marker matches the disk. There is no marker during recovery.
     pub fn end(&mut self, node: usize, is_known: bool) {
+        self.prune_roster(node);
         let this = &mut self.nodes[node];
         if let Some(ipam) = &this.ipam {
             let is_known = is_known && ipam.is_resumable();
@@ -90,6 +93,14 @@ impl World {
             self.nodes[node].is_off = true;
             self.pods.end_all_of(node);
         }
+    }
+
+    /// Reboots the running machines on one side of the partition together, so that their gossip is lost.
+    pub fn power_cycle(&mut self, side: usize) {
+        let is_affected = |node: &usize| self.nodes[*node].side == side && !self.nodes[*node].is_off;
+        let affected: Vec<usize> = (0..self.nodes.len()).filter(is_affected).collect();
+        affected.iter().for_each(|node| self.power_off(*node));
+        affected.iter().for_each(|node| self.start(*node));
     }
 
     pub fn freeze(&mut self, node: usize) {

@@ -1,4 +1,4 @@
-//! Randomised scenarios that expose each injected bug, and pass without it.
+//! Randomised scenarios: outages, and those that expose each injected bug and pass without it.
 
 use meshwork_ipam::Init;
 
@@ -14,6 +14,21 @@ struct Scenario {
 }
 
 impl Scenario {
+    fn into_schedule(self, kind: FaultModel, seed: u64) -> Schedule {
+        let inits = (0..self.count).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
+        Schedule {
+            settings: Settings::STRICT,
+            kind,
+            seed,
+            range: "10.9.0.0/25",
+            inits,
+            loss: 0,
+            crashes: false,
+            destroyed: Vec::new(),
+            steps: self.steps,
+        }
+    }
+
     fn then(&mut self, action: Action) {
         let seed = self.random.u64(..);
         self.steps.push(Step { action, seed });
@@ -84,18 +99,49 @@ pub fn scenario(bug: Bug, seed: u64) -> Schedule {
         Bug::BreaksPromises => returns_during_removal(&mut scenario),
         Bug::RecoversWithoutRound => comes_back_to_its_witnesses(&mut scenario),
     }
-    let inits = (0..count).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
-    Schedule {
-        settings: Settings::STRICT,
-        kind,
-        seed,
-        range: "10.9.0.0/25",
-        inits,
-        loss: 0,
-        crashes: false,
-        destroyed: Vec::new(),
-        steps: scenario.steps,
+    scenario.into_schedule(kind, seed)
+}
+
+/// Correlated faults, which independent random actions almost never produce. Blocks move during a long partition, then
+/// machines die, whole sides lose power, and operators on either side trust disks and remove the dead.
+pub fn outage(settings: Settings, seed: u64) -> Schedule {
+    let mut random = Rng::with_seed(seed);
+    let count = [3, 4, 5, 5, 5, 6, 7][random.usize(..7)];
+    let mut scenario = Scenario { random, count, steps: Vec::new() };
+    scenario.then(Action::Run(10));
+    // The seed owns the most addresses, so it is the likeliest donor.
+    let donor = if scenario.random.u64(..100) < 70 { 0 } else { scenario.random.usize(..count) };
+    let others = scenario.others(&[donor]);
+    let (far, near) = others.split_at((count - scenario.random.usize(..2)) / 2);
+    far.iter().for_each(|node| scenario.then(Action::Partition(*node)));
+    scenario.then(Action::Run(11));
+    scenario.lease(near, 30);
+    scenario.then(Action::Run(3));
+
+    let mut dead = scenario.others(&[donor]);
+    dead.truncate(scenario.random.usize(..(count - 1) / 2));
+    dead.push(donor);
+    dead.iter().for_each(|node| scenario.then(Action::PowerOff(*node)));
+    let alive = scenario.others(&dead);
+    for _ in 0..2 {
+        for (side, percent) in [(far, 60), (near, 20)] {
+            if scenario.random.u64(..100) < percent {
+                scenario.then(Action::PowerCycle(side[0]));
+                if scenario.random.u64(..100) < 80 {
+                    side.iter().for_each(|node| scenario.then(Action::Trust(*node)));
+                }
+            }
+        }
+        scenario.then(Action::Run(31));
+        for &peer in &dead {
+            let by = alive[scenario.random.usize(..alive.len())];
+            let seconds = scenario.random.u32(..12);
+            scenario.then(Action::Remove { by, peer });
+            scenario.then(Action::Run(seconds));
+        }
+        scenario.lease(&alive, 4);
     }
+    Schedule { settings, ..scenario.into_schedule(FaultModel::Safe, seed) }
 }
 
 fn removed_on_both_sides(scenario: &mut Scenario) {

@@ -44,6 +44,8 @@ pub enum Action {
     Run(u32),
     Kill(usize),
     PowerOff(usize),
+    /// Reboots all running machines on this node's side of the partition.
+    PowerCycle(usize),
     /// Starts the first stopped node from this index.
     Start(usize),
     Partition(usize),

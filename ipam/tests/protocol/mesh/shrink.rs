@@ -56,19 +56,23 @@ pub fn shrink(mut schedule: Schedule, bug: Option<Bug>, what: &str) -> Schedule 
     schedule
 }
 
-/// Runs `count` schedules and reports the first failure.
+/// Runs `count` schedules of independent random actions.
 pub fn run_all(settings: Settings, kind: FaultModel, count: u64, length: usize) -> Stats {
+    run_generated(count, |seed| Schedule { settings, ..Schedule::generate(kind, seed, length) })
+}
+
+/// Runs the schedules of `count` seeds and reports the first failure.
+pub fn run_generated(count: u64, generate: impl Fn(u64) -> Schedule) -> Stats {
     let seed = seed();
     let mut sum = Stats::default();
     for number in 0..count {
-        let seed = seed.wrapping_add(number);
-        let schedule = Schedule { settings, ..Schedule::generate(kind, seed, length) };
+        let schedule = generate(seed.wrapping_add(number));
         match run(&schedule, None, false) {
             Ok(stats) => sum.add(&stats),
             Err(failure) => report(schedule, &failure),
         }
     }
-    println!("{kind:?}: {count} schedules, {} steps: {sum:?}", count * length as u64);
+    println!("{count} schedules: {sum:?}");
     sum
 }
 

@@ -117,7 +117,7 @@ impl Allocator {
             Arc::new(move |update, reply| writes.try_send(Request::Write { update, reply }).is_ok()),
         );
         let view = Arc::new(ArcSwap::from_pointee(worker::view(&ipam)));
-        ipam.remember_peers(store.restored().peers.keys().copied());
+        ipam.remember_peers(store.restored().peers.iter().map(|(id, known)| (*id, known.range4)));
         let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view));
         std::thread::Builder::new().name("allocator".into()).spawn(move || worker.run(&receiver))?;
         Ok(Self { requests, view, store })
