@@ -1,8 +1,9 @@
 //! Generates the nftables table `inet meshwork-services`, which load-balances virtual Service addresses by DNAT. No
 //! I/O.
 //!
-//! A connection's first packet selects a random backend, and conntrack keeps that choice across updates. There is one
-//! map per backend count, so backends get equal shares and an update touches only its own elements. Pod traffic keeps
+//! A connection's first packet selects a random backend, and conntrack keeps that choice across updates. Map N holds
+//! the Nth backend of each Service. The maps are tried from the last, each with probability 1/N, which gives equal
+//! shares. A random number in the key would save lookups, but nft 0.9.8 aborts on such a map. Pod traffic keeps
 //! its source address; host traffic gets the node's overlay address from the route. Traffic from outside the overlay is
 //! not translated. Packets without a backend are rejected.
 
@@ -65,10 +66,10 @@ impl NatTable {
         }
         let mut elements = BTreeMap::new();
         for (frontend, answering) in &frontends.answering {
-            let map = format!("to{}_{}", family(frontend.address), answering.len());
-            for (slot, to) in answering.iter().enumerate() {
-                let key = format!("{} . {} . {} . {slot}", frontend.address, frontend.protocol, frontend.port);
-                elements.insert((map.clone(), key), format!("{} . {}", to.ip(), to.port()));
+            for (slot, to) in (1..).zip(answering) {
+                let map = format!("to{}_{slot}", family(frontend.address));
+                let key = format!("{} . {} . {}", frontend.address, frontend.protocol, frontend.port);
+                elements.insert((map, key), format!("{} . {}", to.ip(), to.port()));
                 if overlay.local.iter().any(|prefix| prefix.contains(&to.ip())) {
                     elements
                         .insert((format!("itself{}", family(to.ip())), format!("{0} . {0}", to.ip())), String::new());
@@ -149,10 +150,12 @@ fn skeleton(overlay: &Overlay) -> String {
     ];
     for ((ip, number, pods, virtuals), own) in families.into_iter().zip(own) {
         add(format_args!("chain {TABLE} to{number}"));
-        for answering in 1..=MAX_BACKENDS {
-            let key = format!("{ip} daddr . meta l4proto . th dport . numgen random mod {answering}");
-            add(format_args!("map {TABLE} to{number}_{answering} {{ typeof {key} : {ip} daddr . th dport; }}"));
-            add(format_args!("rule {TABLE} to{number} dnat {ip} to {key} map @to{number}_{answering}"));
+        for slot in (1..=MAX_BACKENDS).rev() {
+            let key = format!("{ip} daddr . meta l4proto . th dport");
+            let types = format!("ipv{number}_addr . inet_proto . inet_service : ipv{number}_addr . inet_service");
+            add(format_args!("map {TABLE} to{number}_{slot} {{ type {types}; }}"));
+            let dnat = format!("dnat {ip} to {key} map @to{number}_{slot}");
+            add(format_args!("rule {TABLE} to{number} numgen random mod {slot} == 0 {dnat}"));
         }
         add(format_args!("rule {TABLE} pods {ip} saddr {pods} {ip} daddr {virtuals} goto to{number}"));
         add(format_args!("rule {TABLE} host {ip} daddr {virtuals} goto to{number}"));
@@ -190,15 +193,12 @@ mod tests {
         let whole = one.script(None);
         assert!(whole.starts_with("add table inet meshwork-services\ndelete table inet meshwork-services\n"));
         assert!(
-            whole.ends_with(
-                "add element inet meshwork-services to4_1 { 240.64.0.1 . 17 . 53 . 0 : 10.40.0.2 . 5353 }\n"
-            )
+            whole.ends_with("add element inet meshwork-services to4_1 { 240.64.0.1 . 17 . 53 : 10.40.0.2 . 5353 }\n")
         );
         assert_eq!(one.script(Some(&one)), "");
         assert_eq!(
             two.script(Some(&one)),
-            "delete element inet meshwork-services to4_1 { 240.64.0.1 . 17 . 53 . 0 : 10.40.0.2 . 5353 }\n\
-             add element inet meshwork-services to4_2 { 240.64.0.1 . 17 . 53 . 0 : 10.40.0.2 . 5353, 240.64.0.1 . 17 . 53 . 1 : 10.40.0.3 . 5353 }\n"
+            "add element inet meshwork-services to4_2 { 240.64.0.1 . 17 . 53 : 10.40.0.3 . 5353 }\n"
         );
     }
 
