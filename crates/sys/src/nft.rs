@@ -2,10 +2,17 @@
 //!
 //! A script is one atomic transaction. Callers replace a table by adding, deleting and redefining it in one script, so
 //! a partial policy is never active.
+//!
+//! nft reads the sets of all tables before it changes anything, and old versions crash on sets that nft 1.1.3 has
+//! created. The container image therefore has two: an old one, whose sets every version can read, and a new one that is
+//! used only after the old one has crashed.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -13,6 +20,15 @@ use crate::{Error, Result};
 
 /// Maximum bytes of error output to keep. `nft` quotes whole script lines, which may be long.
 const MAX_ERROR_BYTES: usize = 2048;
+
+/// Holds the newer `nft` with its own loader and libraries.
+const FALLBACK_DIRECTORY: &str = "/opt/meshwork/nft";
+
+const CRASH_MESSAGE: &str =
+    "nft crashed, probably on a set that a newer nft created; upgrade nftables to 1.1.3 or later";
+
+/// Never reset, because the sets that the fallback creates also crash the old `nft`.
+static USES_FALLBACK: AtomicBool = AtomicBool::new(false);
 
 /// Applies a script in one transaction. With [`Error::NftRefused`] nothing of it has taken effect.
 pub fn apply(script: &str) -> Result<()> {
@@ -44,8 +60,30 @@ fn run(arguments: &[&str], script: &str) -> Result<Output> {
 
 /// Runs `nft` or another firewall tool with `input` on its standard input, and collects its output.
 pub fn run_tool(program: &str, arguments: &[&str], input: &str) -> io::Result<Output> {
+    let run = || tool(program).args(arguments).stdin(Stdio::from(in_memory(input)?)).output();
+    let mut output = run()?;
+    if program == "nft" && output.status.signal() == Some(libc::SIGSEGV) {
+        if Path::new(FALLBACK_DIRECTORY).exists() {
+            USES_FALLBACK.store(true, Ordering::Relaxed);
+            return run();
+        }
+        output.stderr = CRASH_MESSAGE.into();
+    }
+    Ok(output)
+}
+
+/// The command for a firewall tool. For `nft`, it runs the version that can read this host's ruleset.
+#[must_use]
+pub fn tool(program: &str) -> Command {
+    let mut command = Command::new(program);
+    if program == "nft" && USES_FALLBACK.load(Ordering::Relaxed) {
+        let directory = Path::new(FALLBACK_DIRECTORY);
+        command = Command::new(directory.join("ld.so"));
+        command.arg("--library-path").arg(directory).arg(directory.join("nft"));
+    }
     // Errors are matched by text, so they must not be localised.
-    Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::from(in_memory(input)?)).output()
+    command.env("LC_ALL", "C");
+    command
 }
 
 /// Returns a rewound memfd containing `text`. Unlike a pipe, it cannot deadlock on large input.

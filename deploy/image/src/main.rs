@@ -17,6 +17,9 @@ const TOOL_DIRECTORIES: [&str; 2] = ["usr/sbin", "sbin"];
 const XTABLES_DIRECTORIES: [&str; 4] =
     ["usr/lib/x86_64-linux-gnu/xtables", "usr/lib/aarch64-linux-gnu/xtables", "usr/lib64/xtables", "usr/lib/xtables"];
 
+/// Where `meshwork_sys::nft` looks for the newer nft.
+const NFT_FALLBACK: &str = "/opt/meshwork/nft";
+
 /// The CA bundle, needed for DNS over TLS.
 const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 
@@ -30,6 +33,10 @@ struct Flags {
     /// Sysroot with nft, iptables and shared libraries for the target architecture
     #[arg(long, value_name = "DIRECTORY", default_value = "/")]
     system: PathBuf,
+
+    /// Directory with a newer nft, from scripts/nft-bundle, for hosts whose rules crash the sysroot's nft
+    #[arg(long, value_name = "DIRECTORY")]
+    nft_fallback: Option<PathBuf>,
 
     /// Image name and tag
     #[arg(long, value_name = "NAME", default_value = concat!("ghcr.io/meshwork/meshwork:", env!("CARGO_PKG_VERSION")))]
@@ -84,7 +91,11 @@ fn firewall_tools(system: &Path) -> Result<Layer, ImageError> {
 
 fn build(flags: &Flags) -> Result<u64, ImageError> {
     let mut own = PROGRAMS.iter().map(|name| (flags.programs.join(name), format!("/bin/{name}")));
-    let layer = firewall_tools(&flags.system)?;
+    let mut layer = firewall_tools(&flags.system)?;
+    for file in flags.nft_fallback.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
+        let file = file?;
+        layer = layer.with(Path::new(NFT_FALLBACK).join(file.file_name()), std::fs::read(file.path())?, 0o755);
+    }
     let layer = own.try_fold(layer, |layer, (program, path)| layer.program(&flags.system, &program, path))?;
     let layer = layer.with_link(Path::new("/bin").join(ELECTION), "mesh-cluster").with_folder("/tmp");
     let layer = match std::fs::read(CA_BUNDLE) {

@@ -10,7 +10,7 @@ mod transit;
 
 use std::fs;
 use std::io::{self, Read};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use self::table::{Backend, Family, Table, Truth};
 pub(super) use self::transit::{Hook, Interface, Transit};
@@ -102,7 +102,7 @@ impl Firewall {
 
 fn run(command: &[&str]) -> io::Result<String> {
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut child = Command::new(program)
+    let mut child = meshwork_sys::nft::tool(program)
         .args(arguments)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
