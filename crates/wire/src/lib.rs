@@ -6,6 +6,7 @@
 pub mod cluster;
 mod compat;
 pub mod frame;
+pub mod host;
 mod id;
 pub mod labels;
 mod member;

@@ -67,6 +67,9 @@ spec:
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_CONFIG, value: /run/meshwork/node.toml }
         - { name: MESHD_IPAM_ELECT, value: /bin/mesh-elect }
+        {{- with .Values.nodeEncryption }}
+        - { name: MESHD_NODE_ENCRYPTION, value: {{ quote . }} }
+        {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
         {{- end }}

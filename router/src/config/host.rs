@@ -6,7 +6,7 @@ use clap::{Args, Parser, ValueEnum};
 use ipnet::IpNet;
 use meshwork_logging::LogFormat;
 
-use super::{ConfigError, Flags, RecoverySettings, help};
+use super::{ConfigError, Flags, NodeEncryption, RecoverySettings, help};
 
 /// The list is rewritten with every change of the guard rules.
 const MAX_ALLOWED_SOURCES: usize = 1024;
@@ -61,6 +61,9 @@ pub struct HostSettings {
     /// Let machines outside the mesh reach pods through this node from this address or CIDR; repeatable
     #[arg(long, env = "MESHD_ALLOW_SOURCE", value_name = "CIDR", value_delimiter = ',', value_parser = source)]
     pub allow_source: Vec<IpNet>,
+
+    #[command(flatten)]
+    pub(crate) node_encryption: NodeEncryption,
 }
 
 impl HostSettings {
@@ -69,7 +72,7 @@ impl HostSettings {
             let message = format!("more than {MAX_ALLOWED_SOURCES} entries; use shorter prefixes");
             return Err(ConfigError::value("--allow-source", message));
         }
-        Ok(())
+        self.node_encryption.validate()
     }
 }
 

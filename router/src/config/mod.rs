@@ -7,6 +7,7 @@ mod dns;
 mod flags;
 mod help;
 mod host;
+mod node_encryption;
 mod recovery;
 mod resolve;
 mod ring_start;
@@ -23,6 +24,7 @@ pub use defaults::*;
 pub use dns::is_for_dns;
 pub use flags::{Flags, meaningless_variables};
 pub use host::{HostFirewall, HostForwarding, HostSettings, Settings};
+pub(crate) use node_encryption::{ExemptPort, NodeEncryption};
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
 

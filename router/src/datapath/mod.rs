@@ -1,10 +1,11 @@
 //! Routes, devices and nftables rules.
 //!
-//! [`host`] and [`pods`] hold the local inputs of the desired state, and [`kernel`] reconciles the kernel with it.
+//! [`host`], [`node_addresses`] and [`pods`] hold the inputs of the desired state, which [`kernel`] installs.
 
 pub(crate) mod host;
 pub(crate) mod host_reader;
 pub mod kernel;
+pub(crate) mod node_addresses;
 pub(crate) mod pods;
 
 use std::net::SocketAddr;

@@ -7,6 +7,7 @@ use meshwork_gossip::{Event, MemberState};
 use meshwork_identity::Secrets;
 use meshwork_ipam::{Effect, Input, MAX_MESSAGE, Message};
 use meshwork_wire::cluster::{Affiliations, RevocationRecord, Revocations};
+use meshwork_wire::host::Hosts;
 use meshwork_wire::labels::{LabelRequests, PodLabels};
 use meshwork_wire::record::{
     FreeSpace, Groups, Names, Peers, PodKey, Pods, Removals, Ring, Seeds, Store, StoreId, WitnessSets,
@@ -67,6 +68,7 @@ impl Node {
             }
             Event::Synced { peer } => {
                 self.mesh.neighbour_synced();
+                self.dirty.paths |= self.node_addresses.awaits_sync();
                 self.allocator_feed.peer_synced(peer);
             }
             // The data path may have failed too, and an idle path is rarely probed.
@@ -114,6 +116,7 @@ impl Node {
                 self.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), origin);
             }
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
+            Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
             LabelRequests::ID => {
                 self.labels.peer_changed(&self.mesh, origin);

@@ -36,12 +36,14 @@ pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_f
 pub use self::parts::{Ended, FatalError, Parts};
 use self::request_limiter::RequestLimiter;
 pub use crate::compat::node::*;
+use crate::config::NodeEncryption;
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::{HostReader, Reading};
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::underlay::Underlay;
 use crate::datapath::kernel::vxlan::inherited;
+use crate::datapath::node_addresses::NodeAddresses;
 pub use crate::datapath::pods::host_interface;
 use crate::datapath::pods::{LocalPods, existing_links};
 pub use crate::dns::static_records::StaticRecordError;
@@ -116,6 +118,7 @@ pub struct Node {
     quarantine: Quarantine,
 
     host: Host,
+    node_addresses: NodeAddresses,
     pods: LocalPods,
     endpoints: Endpoints,
     tunnel_peers: TunnelPeers,
@@ -190,12 +193,24 @@ struct Dirty {
 /// [`FatalError`] if the node cannot continue.
 pub async fn run(
     parts: Parts,
+    requests: Requests,
+    link_events: mpsc::Receiver<LinkEvent>,
+    addresses: mpsc::UnboundedReceiver<AddressEvent>,
+    stop: impl Future<Output = ()>,
+) -> Result<Ended, FatalError> {
+    run_with(parts, &NodeEncryption::default(), requests, link_events, addresses, stop).await
+}
+
+/// Like [`run`], with the settings that [`Parts`] lacks.
+pub(crate) async fn run_with(
+    parts: Parts,
+    encryption: &NodeEncryption,
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
-    let (mut node, mut inputs) = Node::new(parts, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, encryption, Instant::now());
     let kernel = Arc::clone(&node.io.kernel);
     let mut cluster_dns = node.io.dns.as_ref().map(|dns| dns.cluster());
     // A new incarnation's first state replaces all that peers know of the old one, so it must include the running pods.
@@ -243,7 +258,7 @@ async fn changed(cluster_dns: &mut Option<watch::Receiver<ClusterDns>>) -> Optio
 }
 
 impl Node {
-    fn new(parts: Parts, now: Instant) -> (Self, Inputs) {
+    fn new(parts: Parts, encryption: &NodeEncryption, now: Instant) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -289,6 +304,10 @@ impl Node {
             own: OwnAddress::new(&view),
             quarantine: Quarantine::default(),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
+            node_addresses: NodeAddresses::new(
+                &config,
+                encryption.exempt_ports([parts.listen.port(), config.vxlan_port]),
+            ),
             endpoints: Endpoints::new(now, config.advertise.clone()),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
@@ -394,6 +413,7 @@ impl Node {
         self.schedule_batches(now);
         if std::mem::take(&mut self.dirty.record) {
             self.mesh.publish_record(now, &self.own_record());
+            self.node_addresses.publish(now, &mut self.mesh.writer(), self.host.addresses());
         }
         if self.allocator_batch.take_due(now) {
             self.update_allocator(now);
@@ -425,7 +445,13 @@ impl Node {
         self.work.reconciliations += 1;
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
-            self.io.tunnel.set_local(Vec::from_iter(prefixes_of(self.mesh.config(), &view, self.mesh.me())));
+            let mut local = Vec::from_iter(prefixes_of(self.mesh.config(), &view, self.mesh.me()));
+            if let Some(traffic) = self.node_addresses.desired(&self.mesh) {
+                local.extend(traffic.own.iter().copied().map(ipnet::IpNet::from));
+                self.tunnel_peers.set_hosts(&traffic.peers);
+                self.io.kernel.set_node_traffic(traffic);
+            }
+            self.io.tunnel.set_local(local);
             let (changed, removed) = self.tunnel_peers.take_changes(&self.mesh, &view, links);
             if !changed.is_empty() || !removed.is_empty() {
                 self.work.peer_updates += (changed.len() + removed.len()) as u64;

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use meshwork_gossip::MemberState;
 use meshwork_tunnel::TunnelPeer;
 use meshwork_wire::PeerId;
+use meshwork_wire::host::HostRecord;
 
 use crate::ipam::allocator::View;
 use crate::ipam::owners::{Owners, prefixes_of};
@@ -19,6 +21,7 @@ pub(crate) struct TunnelPeers {
     peers: BTreeMap<PeerId, TunnelPeer>,
     changed: BTreeSet<PeerId>,
     owners: Owners,
+    hosts: BTreeMap<PeerId, HostRecord>,
     is_small: bool,
 }
 
@@ -26,6 +29,14 @@ impl TunnelPeers {
     /// A peer's state, record, admission or control link changed.
     pub(crate) fn peer_changed(&mut self, peer: PeerId) {
         self.changed.insert(peer);
+    }
+
+    /// Sets the host addresses that each peer may use inside the tunnel.
+    pub(crate) fn set_hosts(&mut self, hosts: &BTreeMap<PeerId, HostRecord>) {
+        if self.hosts != *hosts {
+            let old = std::mem::replace(&mut self.hosts, hosts.clone());
+            self.changed.extend(old.keys().chain(hosts.keys()).filter(|peer| old.get(*peer) != hosts.get(*peer)));
+        }
     }
 
     /// The peers to add or update, and those to remove.
@@ -37,7 +48,12 @@ impl TunnelPeers {
         }
         let (mut changed, mut removed) = (Vec::new(), Vec::new());
         for id in std::mem::take(&mut self.changed) {
-            match tunnel_peer(mesh, view, links, id).map(|peer| TunnelPeer { eager: peer.eager && is_small, ..peer }) {
+            let peer = tunnel_peer(mesh, view, links, id).map(|mut peer| {
+                let host = self.hosts.get(&id).into_iter().flat_map(|host| &host.addresses);
+                peer.prefixes.extend(host.copied().map(IpNet::from));
+                TunnelPeer { eager: peer.eager && is_small, ..peer }
+            });
+            match peer {
                 Some(peer) if self.peers.get(&id) == Some(&peer) => {}
                 Some(peer) => {
                     self.peers.insert(id, peer.clone());

@@ -4,7 +4,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
-use super::{address, connections, firewall, link, log, neighbour, nexthop, route, rule, table, watch};
+use super::{address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, watch};
 
 /// Parses a datagram as every reply type and counts the values.
 #[must_use]
@@ -17,7 +17,7 @@ pub fn answers(datagram: &[u8], sequence: u32) -> usize {
             _ => None,
         };
         let others = [link::read(answer).is_some(), address::read(answer).is_some(), route::read(answer).is_some()];
-        std::hint::black_box(table::read(answer));
+        std::hint::black_box((table::read(answer), flow_rule::read(answer)));
         usize::from(neighbour.is_some() || rule::read(answer).is_some() || others.contains(&true))
     };
     let count: usize = answers.messages.iter().map(values).sum();

@@ -9,6 +9,7 @@ mod connections;
 #[doc(hidden)]
 pub mod decoders;
 mod firewall;
+mod flow_rule;
 mod interlock;
 mod link;
 mod log;
@@ -32,6 +33,7 @@ use netlink_packet_route::AddressFamily;
 pub use address::InterfaceAddress;
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
 pub use firewall::{FirewallTable, TableFamily, firewall_counters, firewall_generation, firewall_table};
+pub use flow_rule::{FlowAction, FlowRule};
 pub use interlock::Interlock;
 pub use link::{Link, Traffic, Veth};
 pub use log::{LoggedPacket, PacketLog};

@@ -1,4 +1,4 @@
-//! Routes of the main table.
+//! Routes, by default of the main table.
 //!
 //! Listed and desired routes are compared by value, so both use [`Route::canonical`], which omits kernel defaults.
 
@@ -11,7 +11,7 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType, RouteVia,
 };
 
-use super::{Family, Netlink, Scope};
+use super::{Family, MAIN_TABLE, Netlink, Scope};
 use crate::{Error, Result};
 
 /// The default metric of IPv6 routes (`IP6_RT_PRIO_USER`).
@@ -20,7 +20,7 @@ const IPV6_DEFAULT_METRIC: u32 = 1024;
 /// The lock bit of `RTAX_MTU`.
 const MTU_LOCK: u32 = 1 << 2;
 
-/// A route of the main table.
+/// A route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Route {
     /// The destination prefix.
@@ -112,12 +112,17 @@ impl Netlink {
     /// Lists the main table in canonical form, IPv4 first. Multipath routes appear without next hops. Types other than
     /// [`RouteKind`] are omitted.
     pub fn routes(&mut self, filter: RouteFilter) -> Result<Vec<Route>> {
+        self.routes_in(MAIN_TABLE, filter)
+    }
+
+    /// [`Self::routes`] for any table.
+    pub fn routes_in(&mut self, table: u32, filter: RouteFilter) -> Result<Vec<Route>> {
         let mut routes = Vec::new();
         for family in [Family::V4, Family::V6] {
-            let mut request = message(family);
+            let mut request = in_table(table, message(family));
             request.header.protocol = filter.protocol.unwrap_or_default().into();
             let answers = self.list(RouteNetlinkMessage::GetRoute(request), "list routes")?;
-            routes.extend(answers.iter().filter_map(read));
+            routes.extend(answers.iter().filter_map(|answer| read_in(table, answer)));
         }
         routes.retain(|route| filter.protocol.is_none_or(|protocol| protocol == route.protocol));
         Ok(routes)
@@ -131,17 +136,27 @@ impl Netlink {
 
     /// Adds a route, replacing one with the same destination and metric.
     pub fn replace_route(&mut self, route: &Route) -> Result<()> {
-        let request = RouteNetlinkMessage::NewRoute(write(route));
+        self.replace_route_in(MAIN_TABLE, route)
+    }
+
+    /// [`Self::replace_route`] for any table.
+    pub fn replace_route_in(&mut self, table: u32, route: &Route) -> Result<()> {
+        let request = RouteNetlinkMessage::NewRoute(in_table(table, write(route)));
         self.request(request, NLM_F_CREATE | NLM_F_REPLACE, &format!("set route to {}", route.destination))
     }
 
     /// Deletes a route. Succeeds if it is absent. Routes with a different next hop or protocol are kept.
     pub fn delete_route(&mut self, route: &Route) -> Result<()> {
+        self.delete_route_in(MAIN_TABLE, route)
+    }
+
+    /// [`Self::delete_route`] for any table.
+    pub fn delete_route_in(&mut self, table: u32, route: &Route) -> Result<()> {
         // The kernel matches every attribute given, but source, MTU and scope do not identify a route.
         let mut message = write(&Route { source: None, mtu: None, ..route.clone() });
         message.header.scope = RouteScope::NoWhere;
         let operation = format!("delete route to {}", route.destination);
-        match self.request(RouteNetlinkMessage::DelRoute(message), 0, &operation) {
+        match self.request(RouteNetlinkMessage::DelRoute(in_table(table, message)), 0, &operation) {
             Err(error) if error.is_not_found() || self.nexthop_was_deleted(route, &error)? => Ok(()),
             outcome => outcome,
         }
@@ -160,6 +175,12 @@ fn message(family: Family) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family.address_family();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message
+}
+
+/// The attribute overrides the header's 8-bit table number.
+fn in_table(table: u32, mut message: RouteMessage) -> RouteMessage {
+    message.attributes.push(RouteAttribute::Table(table));
     message
 }
 
@@ -200,6 +221,10 @@ fn attributes(route: &Route) -> Vec<RouteAttribute> {
 }
 
 pub(super) fn read(answer: &RouteNetlinkMessage) -> Option<Route> {
+    read_in(MAIN_TABLE, answer)
+}
+
+fn read_in(wanted: u32, answer: &RouteNetlinkMessage) -> Option<Route> {
     let RouteNetlinkMessage::NewRoute(message) = answer else { return None };
     let header = &message.header;
     let mut route = Route::new(destination(message)?);
@@ -222,7 +247,7 @@ pub(super) fn read(answer: &RouteNetlinkMessage) -> Option<Route> {
             _ => {}
         }
     }
-    (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then(|| route.canonical())
+    (table == wanted).then(|| route.canonical())
 }
 
 /// The destination; a default route is listed without one.

@@ -32,9 +32,13 @@ impl Rule {
 impl Netlink {
     /// The IPv4 and IPv6 rules, each family in evaluation order. Empty on a kernel without policy routing.
     pub fn rules(&mut self) -> Result<Vec<Rule>> {
+        Ok(self.rule_messages()?.iter().filter_map(read).collect())
+    }
+
+    pub(super) fn rule_messages(&mut self) -> Result<Vec<RouteNetlinkMessage>> {
         match self.list(RouteNetlinkMessage::GetRule(RuleMessage::default()), "list routing rules") {
             Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
-            answers => Ok(answers?.iter().filter_map(read).collect()),
+            answers => answers,
         }
     }
 

@@ -185,6 +185,16 @@ impl Overlay {
         clear.map_or((tun, None), |(output, gateway)| (output, Some(gateway)))
     }
 
+    /// The route to a peer's host address, along the path of its pods. It uses no nexthop object, because the kernel
+    /// deletes those when the daemon dies.
+    pub(super) fn host_route(&self, peer: PeerId, address: IpAddr, tun: u32, devices: VxlanDevices) -> Route {
+        let family = if address.is_ipv4() { Family::V4 } else { Family::V6 };
+        let (output, gateway) = self.next_hop(peer, family, tun, devices);
+        let onlink = gateway.is_some_and(|gateway| gateway.is_ipv4());
+        let mtu = self.narrow.get(&peer).map(|bytes| RouteMtu { bytes: *bytes, locked: true });
+        Route { output: Some(output), gateway, onlink, mtu, scope: Scope::Global, ..unicast(host_prefix(address)) }
+    }
+
     /// Peers that are routed over VXLAN in at least one family, with their underlay addresses.
     pub(super) fn in_clear(&self, devices: VxlanDevices) -> BTreeMap<PeerId, IpAddr> {
         let peers = self.clear.iter().flat_map(|clear| &clear.peers);

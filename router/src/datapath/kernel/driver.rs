@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 
 use super::desired::Overlay;
 use super::filters::{Filters, PerimeterDrops};
+use super::node_traffic::NodeTraffic;
 use super::perimeter::Perimeter;
 use super::vxlan::VxlanDevices;
 use super::watcher::Watcher;
@@ -52,6 +53,7 @@ pub(super) enum Request {
     RoutePod { link: String, overlay: Arc<Overlay>, reply: Reply },
     Changed(Changes),
     ProtectPolicy(bool),
+    NodeTraffic(NodeTraffic),
     Stop,
 }
 
@@ -205,6 +207,11 @@ impl KernelDriver {
     #[must_use]
     pub fn health(&self) -> KernelHealth {
         self.health.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sets the host addresses that the overlay carries. They take effect with the next desired state.
+    pub(crate) fn set_node_traffic(&self, traffic: NodeTraffic) {
+        self.request(Request::NodeTraffic(traffic));
     }
 
     /// Sets whether network policy must stay closed when the nftables ruleset is flushed.

@@ -9,6 +9,7 @@ use meshwork_sys::{Result, nft};
 use super::desired::Overlay;
 use super::guard;
 use super::host_firewall::HostFirewall;
+use super::node_traffic::{self, NodeTraffic};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 
@@ -72,8 +73,9 @@ impl Filters {
     }
 
     /// Returns whether the guard rules were written.
-    pub(super) fn reconcile(&mut self, overlay: &Overlay) -> Result<bool> {
+    pub(super) fn reconcile(&mut self, overlay: &Overlay, nodes: Option<&NodeTraffic>) -> Result<bool> {
         let mut script = guard::script(overlay);
+        node_traffic::firewall::append(&mut script, overlay, nodes);
         self.perimeter.append(&mut script, overlay);
         let outdated = script != self.installed;
         if outdated {

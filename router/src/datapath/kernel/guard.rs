@@ -38,7 +38,7 @@ pub const HIDDEN: &str = "hidden";
 
 /// Chains and their hooks, if any. Every packet traverses `sources` and `guard`, so they branch early by interface.
 /// `clear` exempts outer VXLAN packets from connection tracking.
-const CHAINS: [(&str, &str); 10] = [
+const CHAINS: [(&str, &str); 11] = [
     (POD_SOURCES, ""),
     (VXLAN_INNER, ""),
     (VXLAN_OUTER, ""),
@@ -47,16 +47,19 @@ const CHAINS: [(&str, &str); 10] = [
     (DNS_CHAIN, "type filter hook output priority -310"),
     ("hide", "type filter hook input priority 0"),
     ("probe", "type nat hook postrouting priority 90"),
+    (KEEP_SOURCE, "type nat hook postrouting priority 95"),
     ("translate", "type nat hook postrouting priority 100"),
     ("guard", "type filter hook postrouting priority 300"),
 ];
 
 /// DNS queries from the host, and all responses.
 const DNS_CHAIN: &str = "names";
+/// Runs ahead of the source NAT of other software.
+pub(super) const KEEP_SOURCE: &str = "keep_source";
 /// Packets from pods.
 const POD_SOURCES: &str = "pod_sources";
 /// Decapsulated VXLAN packets.
-const VXLAN_INNER: &str = "clear_inside";
+pub(super) const VXLAN_INNER: &str = "clear_inside";
 /// Outer VXLAN packets in both directions.
 const VXLAN_OUTER: &str = "clear_outside";
 
@@ -138,6 +141,7 @@ pub fn script(overlay: &Overlay) -> String {
     untrack_dns(&mut script, overlay);
     sources(&mut script, overlay, &devices);
     hide(&mut script, overlay);
+    keep_pod_sources(&mut script);
     nat(&mut script, overlay, &devices);
     guard(&mut script, &devices);
     script
@@ -158,7 +162,7 @@ pub fn on_loopback(listing: &str) -> BTreeSet<IpAddr> {
 /// Interface matches for the overlay's devices.
 pub(super) struct OverlayDevices {
     /// Quoted names of the devices that lead to other nodes.
-    outward: String,
+    pub(super) outward: String,
 }
 
 impl OverlayDevices {
@@ -321,6 +325,17 @@ fn hide(script: &mut String, overlay: &Overlay) {
     }
 }
 
+/// Policy on the destination's node needs the client's address, but kube-proxy masquerades Service traffic if it has
+/// `masqueradeAll` or another `clusterCIDR`. The first source NAT of a connection wins, so an identity mapping prevents
+/// that. A pod that reaches itself through a Service does need masquerading.
+fn keep_pod_sources(script: &mut String) {
+    for (ip, family, _) in FAMILIES {
+        let from_pod = format!("iifname \"{POD_LINK_PREFIX}*\" {ip} saddr @overlay{family}");
+        let to_another = format!("{ip} daddr @overlay{family} oifname . {ip} saddr != @pods{family}");
+        rule(script, KEEP_SOURCE, &format!("{from_pod} {to_another} snat {ip} to {ip} saddr"));
+    }
+}
+
 /// Masquerades traffic that leaves the overlay, and applies SNAT to traffic that enters it so that replies return here.
 /// DNAT traffic to local pods (Services, host ports) keeps its source, as `externalTrafficPolicy: Local` requires.
 /// Direct traffic does not, because the pod's default route may use another network.
@@ -341,6 +356,11 @@ fn nat(script: &mut String, overlay: &Overlay, devices: &OverlayDevices) {
         ),
     );
     rule(script, "translate", &format!("oifname \"{POD_LINK_PREFIX}*\" ct status dnat accept"));
+    // IPVS rewrites the destination without setting that status.
+    for (destination, family, _) in families("daddr") {
+        let rewritten = format!("{destination} @overlay{family} ct original {destination} != @overlay{family}");
+        rule(script, "translate", &format!("oifname \"{POD_LINK_PREFIX}*\" {rewritten} accept"));
+    }
     // Two rules, because nft before 1.0.3 rejects a wildcard inside a set.
     for entering in [format!("oifname {{ {} }}", devices.outward), format!("oifname \"{POD_LINK_PREFIX}*\"")] {
         if let Some(own) = overlay.own4 {
@@ -365,9 +385,12 @@ fn guard(script: &mut String, devices: &OverlayDevices) {
 /// Whether an address is of a family.
 type OfFamily = fn(&IpAddr) -> bool;
 
-/// For each family: the nft selector of an address field, the suffix of set names, and an address predicate.
+/// For each family: its nft keyword, the suffix of set names, and an address predicate.
+pub(super) const FAMILIES: [(&str, u8, OfFamily); 2] = [("ip", 4, IpAddr::is_ipv4), ("ip6", 6, IpAddr::is_ipv6)];
+
+/// [`FAMILIES`] with the nft selector of an address field.
 pub(super) fn families(field: &str) -> [(String, u8, OfFamily); 2] {
-    [(format!("ip {field}"), 4, IpAddr::is_ipv4), (format!("ip6 {field}"), 6, IpAddr::is_ipv6)]
+    FAMILIES.map(|(ip, family, of_family)| (format!("{ip} {field}"), family, of_family))
 }
 
 #[cfg(test)]

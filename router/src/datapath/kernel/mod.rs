@@ -17,6 +17,7 @@ pub mod guard;
 mod host_firewall;
 pub(crate) mod iptables_save;
 mod nexthop_ids;
+pub(crate) mod node_traffic;
 mod overlap;
 pub(crate) mod perimeter;
 mod pods;

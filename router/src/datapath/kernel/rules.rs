@@ -29,7 +29,9 @@ pub(super) fn reconcile(
     changed: &mut ChangeLog,
 ) -> Result<()> {
     let (ours, mut foreign): (Vec<_>, Vec<_>) = netlink.rules()?.into_iter().partition(is_ours);
-    foreign.retain(|rule| rule.priority < MAIN_PRIORITY && rule.table != Some(MAIN_TABLE));
+    foreign.retain(|rule| {
+        rule.protocol != ROUTE_PROTOCOL && rule.priority < MAIN_PRIORITY && rule.table != Some(MAIN_TABLE)
+    });
     let numbers = foreign.iter().filter_map(|rule| rule.table).filter(|table| *table != LOCAL_TABLE);
     let mut tables = BTreeMap::new();
     for table in numbers.collect::<BTreeSet<_>>() {

@@ -27,14 +27,25 @@ fn loosen_reverse_path_filter() -> Result<bool> {
     if strict { sysctl::write("net.ipv4.conf.all.rp_filter", "2") } else { Ok(false) }
 }
 
+/// Does the same for each underlay interface. A peer's host address is reachable both there and through the overlay, and a
+/// strict filter would even drop its ARP requests.
+pub(super) fn loosen_underlay_filters() -> Result<bool> {
+    raise_on_underlay("ipv4", "rp_filter")
+}
+
 /// A forwarding host ignores router advertisements unless `accept_ra` is 2, and would lose its default route. Only
 /// underlay interfaces are changed, because new pod links inherit from `default`.
 fn keep_router_advertisements() -> Result<bool> {
-    let Ok(interfaces) = fs::read_dir("/proc/sys/net/ipv6/conf") else { return Ok(false) };
+    raise_on_underlay("ipv6", "accept_ra")
+}
+
+/// Changes a setting from 1 to 2 on the underlay interfaces.
+fn raise_on_underlay(family: &str, setting: &str) -> Result<bool> {
+    let Ok(interfaces) = fs::read_dir(format!("/proc/sys/net/{family}/conf")) else { return Ok(false) };
     let mut changed = false;
     for name in interfaces.flatten().filter_map(|entry| entry.file_name().into_string().ok()) {
         let underlay = !["all", "default", "lo"].contains(&name.as_str()) && !is_ours(&name);
-        let key = format!("net/ipv6/conf/{name}/accept_ra");
+        let key = format!("net/{family}/conf/{name}/{setting}");
         if underlay && sysctl::read(&key).is_ok_and(|value| value.trim() == "1") {
             changed |= sysctl::write(&key, "2")?;
         }

@@ -14,6 +14,7 @@ mod health;
 mod host_network;
 mod missing_offloads;
 mod multicast;
+mod node_traffic;
 mod paths;
 mod repairs;
 mod rogue_pod;

@@ -1,0 +1,112 @@
+//! Carries the nodes' host addresses through the overlay.
+//!
+//! A host that connects to a pod from one of these addresses keeps it, so the replies must be routed back into the
+//! overlay. With node encryption, so is all other traffic to such an address, except on exempt ports.
+//!
+//! Policy routing ([`routing`]) selects the overlay unless nftables ([`firewall`]) has marked a packet for the underlay,
+//! and it implements the exemptions itself. A flushed firewall therefore neither leaks traffic nor locks a node out.
+
+pub(super) mod firewall;
+pub(super) mod routing;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use meshwork_sys::Result;
+use meshwork_sys::netlink::Netlink;
+use meshwork_wire::PeerId;
+use meshwork_wire::host::HostRecord;
+
+use super::desired::Overlay;
+use super::reconcile::Reconciled;
+use crate::config::ExemptPort;
+
+/// Packet mark bit: a pod's packet to a node, in a connection that did not arrive through the overlay.
+const UNDERLAY_MARK: u32 = 0x20;
+
+/// The desired state for host addresses.
+#[derive(Debug, Default)]
+pub(crate) struct NodeTraffic {
+    /// This node's published addresses.
+    pub(crate) own: Vec<IpAddr>,
+    /// Those that peers accept as sources.
+    pub(crate) sources: Vec<IpAddr>,
+    /// The peers that take part, with their valid addresses. `encrypts` is set if both sides do.
+    pub(crate) peers: BTreeMap<PeerId, HostRecord>,
+    /// `None` without node encryption.
+    pub(crate) exempt_ports: Option<Vec<ExemptPort>>,
+    /// Whether gossip has synchronised. Until then, the previous process's routes and set elements are kept.
+    pub(crate) is_complete: bool,
+}
+
+impl NodeTraffic {
+    fn peer_addresses(&self) -> impl Iterator<Item = (PeerId, IpAddr)> {
+        self.peers.iter().flat_map(|(peer, record)| record.addresses.iter().map(|address| (*peer, *address)))
+    }
+
+    /// The peers' addresses that are subject to node encryption, each followed by this node's source address for it.
+    fn encrypted(&self) -> impl Iterator<Item = (PeerId, IpAddr, IpAddr)> {
+        let encrypted = self.peer_addresses().filter(|(peer, _)| self.peers.get(peer).is_some_and(|it| it.encrypts));
+        encrypted.filter_map(|(peer, address)| Some((peer, address, self.source_for(address)?)))
+    }
+
+    /// Prefers the longest matching prefix (RFC 6724, rule 8), then the primary address. Host bits do not count, so that
+    /// a floating or temporary address in the same subnet is not chosen.
+    fn source_for(&self, destination: IpAddr) -> Option<IpAddr> {
+        let common_bits = |source: IpAddr| match (source, destination) {
+            (IpAddr::V4(one), IpAddr::V4(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros().min(24)),
+            (IpAddr::V6(one), IpAddr::V6(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros().min(64)),
+            _ => None,
+        };
+        let usable = self.own.iter().copied().filter(|own| self.sources.contains(own) && common_bits(*own).is_some());
+        usable.rev().max_by_key(|own| common_bits(*own))
+    }
+}
+
+/// The kernel worker's state for host addresses.
+#[derive(Default)]
+pub(super) struct NodeRouting {
+    desired: Option<NodeTraffic>,
+    /// Waits for its overlay, so that a resync in between does not report it as a repair.
+    staged: Option<NodeTraffic>,
+    /// Whether the objects of a previous process that carried host addresses have been deleted.
+    is_purged: bool,
+}
+
+impl NodeRouting {
+    pub(super) fn stage(&mut self, traffic: NodeTraffic) {
+        self.staged = Some(traffic);
+    }
+
+    pub(super) fn commit(&mut self) {
+        self.desired = self.staged.take().or(self.desired.take());
+    }
+
+    pub(super) fn desired(&self) -> Option<&NodeTraffic> {
+        self.desired.as_ref()
+    }
+
+    pub(super) fn reconcile(&mut self, netlink: &mut Netlink, overlay: &Overlay, pass: &mut Reconciled) -> Result<()> {
+        if let Some(traffic) = &self.desired {
+            routing::reconcile(netlink, overlay, traffic, pass)?;
+        } else if !self.is_purged {
+            routing::purge(netlink)?;
+            self.is_purged = true;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_source_is_the_primary_address_of_the_nearest_subnet() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let own = ["203.0.113.1", "192.0.2.200", "192.0.2.2"].map(ip).to_vec();
+        let traffic = NodeTraffic { sources: own.clone(), own, ..NodeTraffic::default() };
+        assert_eq!(traffic.source_for(ip("192.0.2.3")), Some(ip("192.0.2.200")));
+        assert_eq!(traffic.source_for(ip("2001:db8::1")), None);
+    }
+}

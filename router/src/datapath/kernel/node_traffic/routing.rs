@@ -1,0 +1,117 @@
+//! The routing tables and rules that lead host addresses into the overlay.
+//!
+//! ```text
+//! N    from POD_RANGE fwmark 0/0x20 lookup 6783
+//! N+1  dport EXEMPT goto N+3;  iif lo sport EXEMPT goto N+3      (node encryption)
+//! N+2  from POD_RANGE lookup 6784;  iif lo lookup 6784           (node encryption)
+//! N+3  nop                                                       (node encryption)
+//! ```
+
+use std::collections::BTreeSet;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use meshwork_sys::Result;
+use meshwork_sys::netlink::{FlowAction, FlowRule, LOCAL_TABLE, Netlink, Route, RouteFilter};
+
+use super::{NodeTraffic, UNDERLAY_MARK};
+use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
+use crate::datapath::kernel::underlay::has_ipv6;
+use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
+
+/// Routes to the host addresses of all peers that take part.
+const REPLY_TABLE: u32 = 6783;
+/// Routes to those that are subject to node encryption.
+const ENCRYPTION_TABLE: u32 = 6784;
+
+/// The number of consecutive rule priorities in use.
+const PRIORITIES: u32 = 4;
+
+const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
+
+/// Installs the routes and rules for `traffic`, and adds the outcome to `pass`.
+pub(super) fn reconcile(
+    netlink: &mut Netlink,
+    overlay: &Overlay,
+    traffic: &NodeTraffic,
+    pass: &mut Reconciled,
+) -> Result<()> {
+    let Some(tun) = netlink.link(TUN_NAME)? else { return Ok(()) };
+    sysctls::loosen_underlay_filters()?;
+    let (devices, has_ipv6) = (pass.clear, has_ipv6());
+    let route = |peer, address| overlay.host_route(peer, address, tun.index, devices);
+    let replies: BTreeSet<_> = traffic.peer_addresses().map(|(peer, address)| route(peer, address)).collect();
+    let encrypted = traffic.encrypted().map(|(peer, to, source)| Route { source: Some(source), ..route(peer, to) });
+    for (table, mut wanted) in [(REPLY_TABLE, replies), (ENCRYPTION_TABLE, encrypted.collect())] {
+        wanted.retain(|route| has_ipv6 || route.destination.addr().is_ipv4());
+        let present = BTreeSet::from_iter(netlink.routes_in(table, OURS)?);
+        for route in wanted.difference(&present) {
+            match netlink.replace_route_in(table, route) {
+                Ok(()) => pass.changed.note("route to node", route.destination),
+                Err(error) => pass.refused.push(RejectedRoute { destination: route.destination, error }),
+            }
+        }
+        let destinations: BTreeSet<_> = wanted.iter().map(|route| route.destination).collect();
+        for route in present.iter().filter(|route| traffic.is_complete && !destinations.contains(&route.destination)) {
+            netlink.delete_route_in(table, route)?;
+            pass.changed.note("route to node", route.destination);
+        }
+    }
+
+    let mut wanted = rules(overlay, traffic, first_priority(netlink)?);
+    wanted.retain(|rule| has_ipv6 || rule.source.addr().is_ipv4());
+    if replace_rules(netlink, &wanted)? {
+        pass.changed.note("routing rules for", "node addresses");
+    }
+    Ok(())
+}
+
+/// Deletes the rules and routes. Returns whether there were any rules.
+pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<bool> {
+    let had_rules = replace_rules(netlink, &BTreeSet::new())?;
+    for table in [REPLY_TABLE, ENCRYPTION_TABLE] {
+        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
+    }
+    Ok(had_rules)
+}
+
+/// The order of [`FlowRule`] ensures that a lookup never exists without its exemptions.
+fn replace_rules(netlink: &mut Netlink, wanted: &BTreeSet<FlowRule>) -> Result<bool> {
+    let present = BTreeSet::from_iter(netlink.flow_rules(ROUTE_PROTOCOL)?);
+    wanted.difference(&present).try_for_each(|rule| netlink.add_flow_rule(rule))?;
+    present.iter().rev().filter(|rule| !wanted.contains(rule)).try_for_each(|rule| netlink.delete_flow_rule(rule))?;
+    Ok(present != *wanted)
+}
+
+/// Directly ahead of the main table and of the rules of VPN clients and cloud agents.
+fn first_priority(netlink: &mut Netlink) -> Result<u32> {
+    let foreign = netlink.rules()?.into_iter().filter(|rule| rule.protocol != ROUTE_PROTOCOL);
+    let first = foreign.filter(|rule| rule.table != Some(LOCAL_TABLE)).map(|rule| rule.priority).min();
+    Ok(first.unwrap_or_default().saturating_sub(PRIORITIES).max(1))
+}
+
+fn rules(overlay: &Overlay, traffic: &NodeTraffic, first: u32) -> BTreeSet<FlowRule> {
+    let rule = |offset, source: IpNet, action| FlowRule::new(source, action, first + offset, ROUTE_PROTOCOL);
+    let mut rules = BTreeSet::new();
+    for (pods, anywhere) in
+        [(overlay.range4.into(), Ipv4Net::default().into()), (overlay.range6.into(), Ipv6Net::default().into())]
+    {
+        let mut replies = rule(0, pods, FlowAction::Lookup(REPLY_TABLE));
+        replies.without_mark = UNDERLAY_MARK;
+        rules.insert(replies);
+        let Some(ports) = &traffic.exempt_ports else { continue };
+        let end = rule(PRIORITIES - 1, anywhere, FlowAction::Nop);
+        for port in ports {
+            let mut to_port = rule(1, anywhere, FlowAction::Goto(end.priority));
+            to_port.ip_protocol = Some(port.protocol);
+            let mut from_port = to_port;
+            to_port.destination_port = Some(port.number);
+            (from_port.local_only, from_port.source_port) = (true, Some(port.number));
+            rules.extend([to_port, from_port]);
+        }
+        let mut from_host = rule(2, anywhere, FlowAction::Lookup(ENCRYPTION_TABLE));
+        from_host.local_only = true;
+        rules.extend([from_host, rule(2, pods, from_host.action), end]);
+    }
+    rules
+}

@@ -1,0 +1,129 @@
+//! Decides which host addresses the overlay carries, and for which node.
+//!
+//! Kubernetes nodes and nodes with `--node-encryption` publish their addresses. A claim counts only within the node's own
+//! cluster, and only if it is unique: nodes behind different NATs can have the same address.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use meshwork_wire::PeerId;
+use meshwork_wire::host::{HostRecord, Hosts};
+
+use super::kernel::node_traffic::NodeTraffic;
+use crate::config::{Config, ExemptPort};
+use crate::membership::{MAX_ENDPOINTS, Mesh, MeshWriter};
+
+pub(crate) struct NodeAddresses {
+    enabled: bool,
+    /// `None` without node encryption.
+    exempt_ports: Option<Vec<ExemptPort>>,
+    /// Includes this node's record.
+    records: BTreeMap<PeerId, HostRecord>,
+    has_synced: bool,
+}
+
+impl NodeAddresses {
+    pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
+        let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
+        Self { enabled, exempt_ports, records: BTreeMap::new(), has_synced: false }
+    }
+
+    pub(crate) fn publish(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, addresses: &[IpAddr]) {
+        if !self.enabled {
+            return;
+        }
+        let addresses = addresses.iter().copied().take(MAX_ENDPOINTS).collect();
+        let record = HostRecord { addresses, encrypts: self.exempt_ports.is_some() };
+        if let Err(error) = mesh.gossip_mut().put::<Hosts>(now, &(), &record) {
+            tracing::error!(%error, "failed to publish this node's host addresses");
+        }
+        self.reload(mesh, mesh.me());
+    }
+
+    /// Rereads a node's record. Returns whether [`Self::desired`] may have changed.
+    pub(crate) fn reload(&mut self, mesh: &Mesh, node: PeerId) -> bool {
+        let Some(mut record) = mesh.gossip().get::<Hosts>(node, &()).filter(|_| self.enabled) else {
+            return self.records.remove(&node).is_some();
+        };
+        record.addresses.truncate(MAX_ENDPOINTS);
+        record.addresses.retain(|address| is_host_address(mesh.config(), *address));
+        self.records.insert(node, record);
+        true
+    }
+
+    pub(crate) fn awaits_sync(&self) -> bool {
+        self.enabled && !self.has_synced
+    }
+
+    /// `None` if this node carries no host addresses.
+    pub(crate) fn desired(&mut self, mesh: &Mesh) -> Option<NodeTraffic> {
+        let own = self.records.get(&mesh.me())?;
+        self.has_synced = self.has_synced || mesh.is_synced();
+        let mut traffic = NodeTraffic {
+            own: own.addresses.clone(),
+            exempt_ports: self.exempt_ports.clone(),
+            is_complete: self.has_synced,
+            ..NodeTraffic::default()
+        };
+        let mut claims = BTreeMap::<IpAddr, Vec<PeerId>>::new();
+        for (&node, record) in &self.records {
+            if node != mesh.me() {
+                if !mesh.is_active(node) || mesh.is_in_other_cluster(node) {
+                    continue;
+                }
+                traffic.peers.insert(node, HostRecord { addresses: vec![], encrypts: own.encrypts && record.encrypts });
+            }
+            record.addresses.iter().for_each(|address| claims.entry(*address).or_default().push(node));
+        }
+        for (address, mut nodes) in claims {
+            nodes.dedup();
+            // A floating or reassigned address follows the live node. An undisputed one stays with a dead node.
+            if nodes.len() > 1 {
+                nodes.retain(|node| *node == mesh.me() || !mesh.is_dead_or_unknown(*node));
+            }
+            if let [node] = nodes[..] {
+                traffic.peers.get_mut(&node).map_or(&mut traffic.sources, |peer| &mut peer.addresses).push(address);
+            }
+        }
+        Some(traffic)
+    }
+}
+
+/// A claim must not capture a pod's or Service's traffic, or an address with a local meaning.
+fn is_host_address(config: &Config, address: IpAddr) -> bool {
+    let is_special = match address {
+        IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some(),
+    };
+    let is_overlay = config.overlay_ranges().iter().any(|range| range.contains(&address));
+    !(is_special || is_overlay || address.is_loopback() || address.is_multicast() || address.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Fixture, host_address};
+
+    #[test]
+    fn only_unique_host_addresses_of_this_cluster_are_carried() {
+        let mut net = Fixture::new(&["--node-uid", "1"]);
+        let mut nodes = NodeAddresses::new(net.mesh.config(), None);
+        let (peer, remote) = (net.join(2, &[]), net.join(3, &["--cluster", "east"]));
+        let [own, theirs, shared] = [1, 2, 9].map(host_address);
+        nodes.publish(net.now, &mut net.mesh.writer(), &[own, shared]);
+        for node in [peer, remote] {
+            let addresses = vec![theirs, shared, [10, 32, 0, 7].into(), [127, 0, 0, 1].into()];
+            net.publish::<Hosts>(node, &(), &HostRecord { addresses, encrypts: true });
+            nodes.reload(&net.mesh, node);
+        }
+        let expected = BTreeMap::from([(peer, HostRecord { addresses: vec![theirs], encrypts: false })]);
+        let traffic = nodes.desired(&net.mesh).unwrap();
+        assert_eq!((traffic.sources, &traffic.peers), (vec![own], &expected));
+
+        net.unlink(peer);
+        net.run(120);
+        let traffic = nodes.desired(&net.mesh).unwrap();
+        assert_eq!((traffic.sources, &traffic.peers), (vec![own, shared], &expected));
+    }
+}
