@@ -7,10 +7,10 @@ pub(crate) use peers::name;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::order::{Named, Tiers};
-use crate::policy::{Action, Direction, PolicyName, Ports, Rule};
+use crate::policy::{Action, Direction, Peer, PolicyName, Ports, Rule};
 use crate::remote::uses_peer_port_names;
-use crate::ruleset::{Chain, Counter, LinkRules, PeerMatch, PortMatch, Ruleset, Step, Verdict};
-use crate::world::{Index, NamedPort, Pod, PodName, World};
+use crate::ruleset::{Chain, Counter, LinkRules, PeerMatch, PortMatch, Ruleset, Step, THIS_HOST, Verdict};
+use crate::world::{Index, NamedPort, Node, Pod, PodName, World};
 
 /// The chains for links whose pod is not known yet.
 const UNKNOWN: [(&str, Direction); 2] = [("unknown_in", Direction::Ingress), ("unknown_out", Direction::Egress)];
@@ -26,8 +26,9 @@ pub fn compile(world: &World, links: &BTreeMap<String, PodName>) -> Ruleset {
             selecting.entry(pod).or_default().push(policy);
         }
     }
+    let node = links.values().find_map(|name| world.nodes.get(world.pods.get(name)?.node.as_ref()?));
     let mut compiler =
-        Compiler { all: Index::new(world), staged: false, chains: HashMap::new(), ruleset: Ruleset::default() };
+        Compiler { all: Index::new(world), node, staged: false, chains: HashMap::new(), ruleset: Ruleset::default() };
     for (link, name) in links {
         let rules = match world.pods.get_key_value(name) {
             Some((name, pod)) => {
@@ -57,6 +58,8 @@ struct Profile {
 
 struct Compiler<'a> {
     all: Index<'a>,
+    /// The node that has the links.
+    node: Option<&'a Node>,
     /// Whether a staged (dry-run) chain is being compiled.
     staged: bool,
     chains: HashMap<Profile, Option<String>>,
@@ -170,7 +173,11 @@ impl<'a> Compiler<'a> {
             Vec::new()
         };
         let ports = port_matches(rule, direction, own);
-        let peers = if ports.is_empty() { Vec::new() } else { self.peers(rule.peers.as_deref(), rule.action) };
+        let mut peers = if ports.is_empty() { Vec::new() } else { self.peers(rule.peers.as_deref(), rule.action) };
+        // A pod also reaches its node at addresses that no Node object lists, such as its gateway.
+        let selects_host =
+            |peer: &Peer| matches!((peer, self.node), (Peer::Nodes(nodes), Some(node)) if nodes.selects(&node.labels));
+        peers.extend(rule.peers.iter().flatten().any(selects_host).then(|| PeerMatch::In(THIS_HOST.to_owned())));
         let services = services.into_iter().map(|set| (PeerMatch::Service(set), PortMatch::Anything));
         combined(&peers, &ports).chain(services).collect()
     }

@@ -53,7 +53,7 @@ impl Decision {
 pub enum DirectionVerdict {
     /// The endpoint is not a pod that policies can select.
     NoPod,
-    /// Traffic between a pod and itself or its node is always allowed.
+    /// Traffic between a pod and itself or its node. Only cluster-wide egress rules can deny traffic to the node.
     Always,
     /// Allowed by default: no policy isolates the pod or decides the connection.
     Free,
@@ -107,7 +107,7 @@ impl fmt::Display for DirectionVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoPod => f.write_str("policies do not apply to this endpoint"),
-            Self::Always => f.write_str("traffic between a pod and itself or its node is always allowed"),
+            Self::Always => f.write_str("NetworkPolicy always allows traffic between a pod and itself or its node"),
             Self::Free => f.write_str("no policy restricts this connection"),
             Self::Elsewhere(cluster) => {
                 write!(f, "decided by the policies of cluster {cluster}; run this command there")
@@ -168,7 +168,8 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
     }
     let Some((name, pod)) = subject.pod else { return DirectionVerdict::NoPod };
     let own_node = pod.node.as_ref().and_then(|node| world.nodes.get(node));
-    if subject.address == other.address || own_node.is_some_and(|node| node.addresses.contains(&other.address)) {
+    let is_own_node = own_node.is_some_and(|node| node.addresses.contains(&other.address));
+    if subject.address == other.address || is_own_node && direction == Direction::Ingress {
         return DirectionVerdict::Always;
     }
     let counts = |policy: &Policy| asked.mode == EvaluationMode::Staged || !policy.staged;
@@ -181,6 +182,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
     }
     if !tiers.namespaced.is_empty() {
         return match asked.first(&tiers.namespaced, direction) {
+            _ if is_own_node => DirectionVerdict::Always,
             Some(found) => found.into(),
             None => {
                 let by = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
@@ -189,6 +191,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
         };
     }
     match asked.first(&tiers.baseline, direction) {
+        Some(Found { action: Some(Action::Pass), .. }) | None if is_own_node => DirectionVerdict::Always,
         Some(Found { action: Some(Action::Pass), .. }) | None => DirectionVerdict::Free,
         Some(found) => found.into(),
     }

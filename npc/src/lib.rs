@@ -22,6 +22,7 @@ pub mod labels;
 pub mod manifest;
 mod mesh;
 pub mod names;
+mod node_sources;
 mod order;
 pub mod packet;
 pub mod policy;

@@ -105,11 +105,14 @@ pub struct Step {
 pub enum Counter {
     /// A rule, by its 1-based position.
     Rule(PolicyName, Direction, usize),
-    /// The default deny of the policies that isolate a pod.
+    /// The default deny of the policies that isolate a pod. It does not apply to the pod's own node.
     Isolation(Vec<PolicyName>, Direction),
     /// Nothing is counted.
     Nothing,
 }
+
+/// A name for [`PeerMatch::In`] that has no set. It matches packets to any address of this host.
+pub const THIS_HOST: &str = "host";
 
 /// The peers that a step matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,7 +1,8 @@
 //! Renders rulesets as full or incremental nftables scripts. Each script is one transaction.
 //!
 //! The forward chain of `inet meshwork-npc` accepts replies, blocks unknown pod links, then evaluates the source's egress chain
-//! and the destination's ingress chain. Host traffic is not forwarded, so a pod can always reach its node.
+//! and the destination's ingress chain. The same chains apply to packets that IPVS forwards, and egress chains to
+//! packets for the host. Packets from the host are not filtered.
 //!
 //! A terminated connection is removed from conntrack and added to a set ([`cut`]) that resets its remaining packets. Otherwise
 //! the server's packets could open an allowed connection in reverse.
@@ -15,7 +16,9 @@ use meshwork_sys::netlink::Interlock;
 
 use crate::compile::name;
 use crate::policy::{Direction, Protocol};
-use crate::ruleset::{Chain, Counter, LinkRules, Members, PeerMatch, PortMatch, Ruleset, Set, Step, Verdict};
+use crate::ruleset::{
+    Chain, Counter, LinkRules, Members, PeerMatch, PortMatch, Ruleset, Set, Step, THIS_HOST, Verdict,
+};
 
 /// The table, without its family.
 pub const TABLE: &str = "meshwork-npc";
@@ -23,7 +26,7 @@ pub const TABLE: &str = "meshwork-npc";
 /// The name prefix of the host ends of pod links.
 pub const POD_LINK_PREFIX: &str = "mw";
 
-/// Forward priority of the [`Interlock`] that blocks new connections while the table is missing.
+/// Hook priority of the [`Interlock`] that blocks new connections while the table is missing.
 pub const INTERLOCK_PRIORITY: i32 = 1004;
 
 /// The `nfnetlink_log` group for drops. The log prefix is the direction, preceded by `staged-` for a dry run.
@@ -31,6 +34,9 @@ pub const LOG_GROUP: u16 = 6781;
 
 /// Bytes of a dropped packet that are logged: the longest IP header, and the ports.
 pub const LOGGED_BYTES: u32 = 64;
+
+/// The packet mark bit that identifies, in postrouting, a packet that came through the input hook.
+const INPUT_MARK: u32 = 0x40;
 
 const TO: &str = "inet meshwork-npc";
 
@@ -63,7 +69,6 @@ add chain inet meshwork-npc cut
 #[must_use]
 pub fn whole(wanted: &Ruleset) -> String {
     let mut script = SKELETON.to_owned() + &Interlock::attest_script(TO, INTERLOCK_PRIORITY, POD_LINK_PREFIX);
-    add(&mut script, format_args!("chain {TO} forward {{ type filter hook forward priority filter; policy accept; }}"));
     for (way, chain, counter) in [
         ("ingress", "deny_ingress", "dropped_ingress"),
         ("egress", "deny_egress", "dropped_egress"),
@@ -87,25 +92,50 @@ pub fn whole(wanted: &Ruleset) -> String {
         add(&mut script, format_args!("rule {TO} {rule}"));
     }
     add(&mut script, format_args!("counter {TO} {PROBE_COUNTER}"));
-    for rule in [
-        "ct state established,related accept".to_owned(),
-        // The datapath probe of meshd, which exchanges packets only with itself.
-        format!("iifname \"{PROBE_LINK}\" counter name {PROBE_COUNTER} accept"),
-        format!("oifname \"{PROBE_LINK}\" iifname != \"{POD_LINK_PREFIX}*\" accept"),
-        "ip saddr . meta l4proto . th sport . ip daddr . th dport @cut4 jump cut".to_owned(),
-        "ip6 saddr . meta l4proto . th sport . ip6 daddr . th dport @cut6 jump cut".to_owned(),
-        // Hairpin traffic: a pod may reach itself through a Service.
-        "iifname . oifname @loops accept".to_owned(),
-        format!("iifname \"{POD_LINK_PREFIX}*\" iifname != @links jump unknown_egress"),
-        format!("oifname \"{POD_LINK_PREFIX}*\" oifname != @links jump unknown_ingress"),
-        "iifname vmap @egress".to_owned(),
-        "oifname vmap @ingress".to_owned(),
-        "iifname vmap @would_egress".to_owned(),
-        "oifname vmap @would_ingress".to_owned(),
-    ] {
-        add(&mut script, format_args!("rule {TO} forward {rule}"));
-    }
+    base_chains(&mut script);
     script + &difference(&Ruleset::default(), wanted)
+}
+
+fn base_chains(script: &mut String) {
+    let established = "ct state established,related accept";
+    let cut = [
+        "ip saddr . meta l4proto . th sport . ip daddr . th dport @cut4 jump cut",
+        "ip6 saddr . meta l4proto . th sport . ip6 daddr . th dport @cut6 jump cut",
+    ];
+    let policy = [
+        // Hairpin traffic: a pod may reach itself through a Service.
+        "iifname . oifname @loops accept",
+        &format!("iifname \"{POD_LINK_PREFIX}*\" iifname != @links jump unknown_egress"),
+        &format!("oifname \"{POD_LINK_PREFIX}*\" oifname != @links jump unknown_ingress"),
+        "iifname vmap @egress",
+        "oifname vmap @ingress",
+        "iifname vmap @would_egress",
+        "oifname vmap @would_ingress",
+    ];
+    let mut chain = |name: &str, hook: &str, rules: &[&[&str]]| {
+        add(script, format_args!("chain {TO} {name} {{ type filter hook {hook}; policy accept; }}"));
+        rules.concat().iter().for_each(|rule| add(script, format_args!("rule {TO} {name} {rule}")));
+    };
+
+    // The datapath probe of meshd exchanges packets only with itself.
+    let from_probe = format!("iifname \"{PROBE_LINK}\" counter name {PROBE_COUNTER} accept");
+    let to_probe = format!("oifname \"{PROBE_LINK}\" iifname != \"{POD_LINK_PREFIX}*\" accept");
+    chain("forward", "forward priority filter", &[&[established, &from_probe, &to_probe], &cut, &policy]);
+
+    // IPVS takes packets from the input hook at priority 99. They reach postrouting with their backend's address and both
+    // interfaces, and source NAT follows at priority 90 or later.
+    let mark = format!("meta mark set meta mark | {INPUT_MARK:#x}");
+    let unmark = format!("meta mark set meta mark & {:#x}", !INPUT_MARK);
+    let unmarked = format!("meta mark & {INPUT_MARK:#x} == 0 accept");
+    let probe = format!("iifname \"{PROBE_LINK}\" accept");
+    chain("before_ipvs", "input priority 90", &[&[established, &mark]]);
+    chain("after_ipvs", "postrouting priority 0", &[&[&unmarked, &unmark, &probe], &policy]);
+
+    // The host can reopen a terminated connection, so `cut` comes first. Neighbour discovery and the node's DNS server are
+    // untracked.
+    let not_a_pod = format!("iifname != \"{POD_LINK_PREFIX}*\" accept");
+    let exempt = [established, "ct state untracked accept", &probe];
+    chain("to_host", "input priority 110", &[&[&unmark, &not_a_pod], &cut, &exempt, &policy]);
 }
 
 /// The script that turns `installed` into `wanted`; empty if they are equal.
@@ -279,6 +309,11 @@ fn rule(ruleset: &Ruleset, chain: &Chain, step: &Step) -> String {
     };
     let family = |set: &String| if ruleset.sets.get(set).is_some_and(|set| set.v6) { "ip6" } else { "ip" };
     let peer = match &step.peer {
+        // Packets for this host have no output interface.
+        PeerMatch::In(set) if set == THIS_HOST => "meta oif 0 ".to_owned(),
+        PeerMatch::Anyone if matches!(step.counter, Counter::Isolation(_, Direction::Egress)) => {
+            "meta oif != 0 ".to_owned()
+        }
         PeerMatch::Anyone => String::new(),
         PeerMatch::Family { v6 } => format!("meta nfproto {} ", if *v6 { "ipv6" } else { "ipv4" }),
         PeerMatch::In(set) => format!("{} {end} @{set} ", family(set)),

@@ -13,6 +13,7 @@ use meshwork_wire::labels::LabelKeys;
 
 use crate::manifest::Object;
 use crate::mesh::{LocalNode, MeshNode};
+use crate::node_sources::NodeSources;
 use crate::policy::PolicyName;
 use crate::remote::RemotePod;
 use crate::world::{Node, Pod, PodName, World};
@@ -61,6 +62,8 @@ pub struct Sources {
     holders: HashMap<IpAddr, PodName>,
     /// The label keys requested from other clusters.
     asked: LabelKeys,
+    /// The nodes that are both in the mesh and described by an object, by name.
+    node_sources: BTreeMap<String, NodeSources>,
     world: World,
 }
 
@@ -212,16 +215,40 @@ impl Sources {
             ObjectName::Node(name) => {
                 let in_mesh = || self.mesh.values().filter(|node| node.name == *name && !name.is_empty());
                 let known = told.iter().find_map(|world| world.nodes.get(name)).cloned();
+                let overlay: BTreeSet<IpAddr> = in_mesh().flat_map(|node| &node.addresses).copied().collect();
+                let host = known.as_ref().filter(|_| !overlay.is_empty()).map(|node| node.addresses.clone());
                 let node = known.or_else(|| in_mesh().next().map(|_| Node::default())).map(|mut node| {
-                    node.addresses.extend(in_mesh().flat_map(|node| &node.addresses));
+                    node.addresses.extend(&overlay);
                     node
                 });
                 set(&mut self.world.nodes, name, node);
+                self.set_node_sources(name, host.map(|host| NodeSources { host, overlay }));
             }
             ObjectName::Policy(name) => {
-                set(&mut self.world.policies, name, told.iter().find_map(|world| world.policies.get(name)).cloned());
+                let policy = told.iter().find_map(|world| world.policies.get(name)).map(|written| {
+                    let mut effective = written.clone();
+                    self.node_sources.values().for_each(|node| node.apply(written, &mut effective));
+                    effective
+                });
+                set(&mut self.world.policies, name, policy);
             }
             ObjectName::Pod(name) => self.merge_pod(name),
+        }
+    }
+
+    /// Updates the policies for a node's addresses. A new node is added incrementally, because a list adds thousands.
+    fn set_node_sources(&mut self, name: &String, sources: Option<NodeSources>) {
+        let before = self.node_sources.remove(name);
+        set(&mut self.node_sources, name, sources.clone());
+        if let (None, Some(added)) = (&before, &sources) {
+            for (name, effective) in &mut self.world.policies {
+                if let Some(written) = [&self.cluster, &self.files].iter().find_map(|world| world.policies.get(name)) {
+                    added.apply(written, effective);
+                }
+            }
+        } else if before != sources {
+            let names: Vec<_> = self.world.policies.keys().cloned().map(ObjectName::Policy).collect();
+            names.iter().for_each(|name| self.merge(name));
         }
     }
 

@@ -43,12 +43,16 @@ impl ConnectionFilter {
         Self { links: links.collect(), installed: Arc::clone(&state.installed) }
     }
 
-    fn allows(&self, connection: &Connection) -> bool {
+    /// `host` holds the addresses of this node.
+    fn allows(&self, connection: &Connection, host: &BTreeSet<IpAddr>) -> bool {
         let passes = |address: &IpAddr, direction| {
             self.links.get(address).is_none_or(|link| self.installed.allows(link, direction, connection))
         };
         let Connection { from, to, .. } = connection;
-        from == to || passes(from, Direction::Egress) && passes(to, Direction::Ingress)
+        if host.contains(to) {
+            return self.links.get(from).is_none_or(|link| self.installed.allows_to_host(link, connection));
+        }
+        from == to || host.contains(from) || passes(from, Direction::Egress) && passes(to, Direction::Ingress)
     }
 }
 
@@ -56,14 +60,12 @@ impl ConnectionFilter {
 pub(super) fn terminate_denied(rules: &ConnectionFilter, enforcer: &mut Enforcer) -> meshwork_sys::Result<()> {
     let own: BTreeSet<IpAddr> =
         Netlink::connect()?.all_addresses()?.into_iter().map(|(_, address)| address.net.addr()).collect();
-    // Traffic to and from the host bypasses the rules.
-    let is_own = |tracked: &TrackedConnection| own.contains(&tracked.from) || own.contains(&tracked.to);
-    let forbidden = tracked_connections(|tracked| !is_own(tracked) && !rules.allows(&connection(tracked)))?;
+    let forbidden = tracked_connections(|tracked| !rules.allows(&connection(tracked), &own))?;
     if !forbidden.is_empty() {
         tracing::info!(connections = forbidden.len(), "terminating connections that policies no longer allow");
     }
     let now = Instant::now();
-    let lifted = enforcer.cuts.lift(now, |connection| rules.allows(connection));
+    let lifted = enforcer.cuts.lift(now, |connection| rules.allows(connection, &own));
     // Protocols without ports are evaluated again on their next packet.
     for (tracked, ports) in forbidden.iter().filter_map(|tracked| Some((tracked, tracked.ports?))) {
         enforcer.cuts.add(connection(tracked), tracked.protocol, ports, now);

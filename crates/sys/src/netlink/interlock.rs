@@ -26,7 +26,8 @@ mod nfta {
     pub(super) const VERDICT_CODE: u16 = 1;
 }
 
-const CHAIN: &str = "forward";
+/// Every received packet ends in one of these hooks. The forward hook would miss the packets that IPVS forwards.
+const HOOKS: [(&str, i32); 2] = [("postrouting", libc::NF_INET_POST_ROUTING), ("input", libc::NF_INET_LOCAL_IN)];
 
 /// `NF_CT_STATE_BIT` of established and related connections.
 const ESTABLISHED_OR_RELATED: u32 = 0b110;
@@ -34,7 +35,7 @@ const ESTABLISHED_OR_RELATED: u32 = 0b110;
 /// The packet mark bit. It is set just before the interlock and cleared just after it.
 const MARK: u32 = 0x1000;
 
-/// Drops new connections forwarded to or from a group of interfaces unless another, ordinary table is present and has
+/// Drops new connections to or from a group of interfaces unless another, ordinary table is present and has
 /// marked the packet. The interlock is removed when this value is dropped or the process exits.
 #[derive(Debug)]
 pub struct Interlock {
@@ -42,8 +43,9 @@ pub struct Interlock {
 }
 
 impl Interlock {
-    /// Creates the `inet` table `name-N`, with an `N` that is unique in the network namespace. Its chain runs on the
-    /// forward hook at `priority` and requires the mark on interfaces whose names start with `interface_prefix`.
+    /// Creates the `inet` table `name-N`, with an `N` that is unique in the network namespace. Its chains run on the
+    /// input and postrouting hooks at `priority`, and require the mark on interfaces whose
+    /// names start with `interface_prefix`. Packets without an input interface are the host's own, and pass.
     pub fn install(name: &str, priority: i32, interface_prefix: &str) -> Result<Self> {
         let mut owner = NetfilterSocket::open("create an owned nftables table")?;
         let table = string(TABLE_NAME, &format!("{name}-{}", owner.port()?));
@@ -51,20 +53,26 @@ impl Interlock {
             let (kind, header) = (Subsystem::Firewall.message(message as u16), [TableFamily::Inet as u8, 0, 0, 0]);
             request(kind, header, NLM_F_CREATE | NLM_F_ACK | flags, &[table.clone(), attributes.concat()].concat())
         };
-        let rule = |expressions: &[Vec<u8>]| {
-            let attributes = [string(nfta::RULE_CHAIN, CHAIN), nested(nfta::RULE_EXPRESSIONS, &expressions.concat())];
-            create(libc::NFT_MSG_NEWRULE, NLM_F_APPEND, &attributes)
-        };
-        let hook = [number(nfta::HOOK_NUMBER, libc::NF_INET_FORWARD), number(nfta::HOOK_PRIORITY, priority)].concat();
         let has_prefix = || compare(libc::NFT_CMP_EQ, interface_prefix.as_bytes());
-        owner.transact(&[
-            create(libc::NFT_MSG_NEWTABLE, NLM_F_EXCL, &[attribute(TABLE_FLAGS, &TABLE_OWNER.to_be_bytes())]),
-            create(libc::NFT_MSG_NEWCHAIN, 0, &[string(nfta::CHAIN_NAME, CHAIN), nested(nfta::CHAIN_HOOK, &hook)]),
-            rule(&[load("ct", libc::NFT_CT_STATE), any_bit(ESTABLISHED_OR_RELATED), verdict(libc::NF_ACCEPT)]),
-            rule(&[load("meta", libc::NFT_META_MARK), any_bit(MARK), verdict(libc::NF_ACCEPT)]),
-            rule(&[load("meta", libc::NFT_META_IIFNAME), has_prefix(), verdict(libc::NF_DROP)]),
-            rule(&[load("meta", libc::NFT_META_OIFNAME), has_prefix(), verdict(libc::NF_DROP)]),
-        ])?;
+        let mut batch =
+            vec![create(libc::NFT_MSG_NEWTABLE, NLM_F_EXCL, &[attribute(TABLE_FLAGS, &TABLE_OWNER.to_be_bytes())])];
+        for (chain, hook) in HOOKS {
+            let rule = |expressions: &[Vec<u8>]| {
+                let attributes =
+                    [string(nfta::RULE_CHAIN, chain), nested(nfta::RULE_EXPRESSIONS, &expressions.concat())];
+                create(libc::NFT_MSG_NEWRULE, NLM_F_APPEND, &attributes)
+            };
+            let hook = [number(nfta::HOOK_NUMBER, hook), number(nfta::HOOK_PRIORITY, priority)].concat();
+            batch.extend([
+                create(libc::NFT_MSG_NEWCHAIN, 0, &[string(nfta::CHAIN_NAME, chain), nested(nfta::CHAIN_HOOK, &hook)]),
+                rule(&[load("ct", libc::NFT_CT_STATE), any_bit(ESTABLISHED_OR_RELATED), verdict(libc::NF_ACCEPT)]),
+                rule(&[load("meta", libc::NFT_META_IIF), compare(libc::NFT_CMP_EQ, &[0; 4]), verdict(libc::NF_ACCEPT)]),
+                rule(&[load("meta", libc::NFT_META_MARK), any_bit(MARK), verdict(libc::NF_ACCEPT)]),
+                rule(&[load("meta", libc::NFT_META_IIFNAME), has_prefix(), verdict(libc::NF_DROP)]),
+                rule(&[load("meta", libc::NFT_META_OIFNAME), has_prefix(), verdict(libc::NF_DROP)]),
+            ]);
+        }
+        owner.transact(&batch)?;
         Ok(Self { _owner: owner })
     }
 
@@ -82,16 +90,19 @@ impl Interlock {
              add element {table} present {{ ipv4 : goto attest_mark, ipv6 : goto attest_mark }}\n"
         );
         let clear = format!("meta mark set meta mark & {:#x}", !MARK);
-        for (chain, priority, action) in
-            [("attest", priority - 1, "meta nfproto vmap @present"), ("attest_clear", priority + 1, &clear)]
-        {
-            script += &format!(
-                "add chain {table} {chain} {{ type filter hook forward priority {priority}; }}\n\
-                 flush chain {table} {chain}\n\
-                 add rule {table} {chain} ct state established,related accept\n\
-                 add rule {table} {chain} iifname \"{interface_prefix}*\" {action}\n\
-                 add rule {table} {chain} oifname \"{interface_prefix}*\" {action}\n"
-            );
+        for (hook, _) in HOOKS {
+            for (chain, priority, action) in [
+                (format!("attest_{hook}"), priority - 1, "meta nfproto vmap @present"),
+                (format!("attest_{hook}_clear"), priority + 1, &clear),
+            ] {
+                script += &format!(
+                    "add chain {table} {chain} {{ type filter hook {hook} priority {priority}; }}\n\
+                     flush chain {table} {chain}\n\
+                     add rule {table} {chain} ct state established,related accept\n\
+                     add rule {table} {chain} iifname \"{interface_prefix}*\" {action}\n\
+                     add rule {table} {chain} oifname \"{interface_prefix}*\" {action}\n"
+                );
+            }
         }
         script
     }
@@ -99,7 +110,9 @@ impl Interlock {
     /// The nft script that takes the chains of [`Self::attest_script`] off the packet path.
     #[must_use]
     pub fn retract_script(table: &str) -> String {
-        format!("delete chain {table} attest\ndelete chain {table} attest_clear\n")
+        HOOKS
+            .map(|(hook, _)| format!("delete chain {table} attest_{hook}\ndelete chain {table} attest_{hook}_clear\n"))
+            .concat()
     }
 }
 

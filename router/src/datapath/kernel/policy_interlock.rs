@@ -1,6 +1,6 @@
 //! Keeps network policy closed across `nft flush ruleset`, which every restart of nftables.service runs.
 //!
-//! A table that the flush cannot remove ([`Interlock`]) drops new pod connections unless the chain `attest` in
+//! A table that the flush cannot remove ([`Interlock`]) drops new pod connections unless an `attest_*` chain in
 //! `inet meshwork` has marked them. A flush removes that chain, and it returns only after the guard rules and a policy
 //! table. If `mesh-npc` is not running to restore its table, a placeholder that denies everything is created, which
 //! `mesh-npc` replaces when it starts.
@@ -82,13 +82,17 @@ fn ensure_policy_table() -> Result<()> {
     if has_policy_table()? {
         return Ok(());
     }
-    // Ahead of the chain that replaces it, so that a packet in flight during the replacement meets one of the two.
-    let chain = format!("inet {POLICY_TABLE} {PLACEHOLDER_CHAIN}");
-    let mut script =
-        format!("create table inet {POLICY_TABLE}\nadd chain {chain} {{ type filter hook forward priority -1; }}\n");
-    line(&mut script, &format!("add rule {chain} ct state established,related accept"));
-    for direction in ["iifname", "oifname"] {
-        line(&mut script, &format!("add rule {chain} {direction} \"{POD_LINK_PREFIX}*\" drop"));
+    let mut script = format!("create table inet {POLICY_TABLE}\n");
+    for (suffix, hook) in [("", "forward"), ("_input", "input"), ("_ipvs", "postrouting")] {
+        // Ahead of the chain that replaces it, so that a packet in flight during the replacement meets one of the two.
+        let chain = format!("inet {POLICY_TABLE} {PLACEHOLDER_CHAIN}{suffix}");
+        line(&mut script, &format!("add chain {chain} {{ type filter hook {hook} priority -1; }}"));
+        // Neighbour discovery and the node's DNS server are untracked.
+        let untracked = if hook == "forward" { "" } else { ",untracked" };
+        line(&mut script, &format!("add rule {chain} ct state established,related{untracked} accept"));
+        for direction in ["iifname", "oifname"] {
+            line(&mut script, &format!("add rule {chain} meta iif != 0 {direction} \"{POD_LINK_PREFIX}*\" drop"));
+        }
     }
     // `create` fails if mesh-npc was faster.
     nft::apply(&script).or_else(|error| if has_policy_table()? { Ok(()) } else { Err(error) })

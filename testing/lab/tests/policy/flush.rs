@@ -14,7 +14,7 @@ use super::{DEADLINE, PORT, connect, enforces, listen, reaches, wait_for_connect
 pub(super) fn wait_for_rules(host: &Host, names: &[&str]) {
     eventually(DEADLINE, "the rules", || {
         let ruleset = host.exec(["nft", "list", "ruleset"]).unwrap_or_default();
-        let attested = host.exec(["nft", "list chain inet meshwork attest"]).is_ok();
+        let attested = host.exec(["nft", "list chain inet meshwork attest_postrouting"]).is_ok();
         Ok(if attested && names.iter().all(|name| ruleset.contains(name)) {
             Progress::Done(())
         } else {

@@ -14,6 +14,7 @@ mod first_packet;
 mod flush;
 mod health;
 mod manifests;
+mod nodes;
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
