@@ -5,9 +5,9 @@ use clap::builder::BoolishValueParser;
 
 use super::{ConfigError, help};
 
-/// SSH, etcd, the API server, RKE2's supervisor, the kubelet and MicroK8s's API server. They have their own encryption,
+/// SSH, etcd, the API server, RKE2's supervisor, the kubelet and MicroK8s's equivalents. They have their own encryption,
 /// and a node needs them to start or repair `meshd`.
-const DEFAULT_EXEMPT_PORTS: [u16; 7] = [22, 2379, 2380, 6443, 9345, 10250, 16443];
+const DEFAULT_EXEMPT_PORTS: [u16; 9] = [22, 2379, 2380, 6443, 9345, 10250, 16443, 19001, 25000];
 
 /// Each port adds two routing rules per family, which the kernel evaluates in sequence.
 const MAX_EXEMPT_PORTS: usize = 32;

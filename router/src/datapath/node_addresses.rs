@@ -21,12 +21,14 @@ pub(crate) struct NodeAddresses {
     /// Includes this node's record.
     records: BTreeMap<PeerId, HostRecord>,
     has_synced: bool,
+    /// The peers and addresses last reported as lacking node encryption.
+    uncovered: Vec<String>,
 }
 
 impl NodeAddresses {
     pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
         let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
-        Self { enabled, exempt_ports, records: BTreeMap::new(), has_synced: false }
+        Self { enabled, exempt_ports, records: BTreeMap::new(), has_synced: false, uncovered: Vec::new() }
     }
 
     pub(crate) fn publish(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, addresses: &[IpAddr]) {
@@ -48,8 +50,7 @@ impl NodeAddresses {
         };
         record.addresses.truncate(MAX_ENDPOINTS);
         record.addresses.retain(|address| is_host_address(mesh.config(), *address));
-        self.records.insert(node, record);
-        true
+        self.records.insert(node, record.clone()) != Some(record)
     }
 
     pub(crate) fn awaits_sync(&self) -> bool {
@@ -76,6 +77,7 @@ impl NodeAddresses {
             }
             record.addresses.iter().for_each(|address| claims.entry(*address).or_default().push(node));
         }
+        let mut uncovered = Vec::new();
         for (address, mut nodes) in claims {
             nodes.dedup();
             // A floating or reassigned address follows the live node. An undisputed one stays with a dead node.
@@ -84,7 +86,20 @@ impl NodeAddresses {
             }
             if let [node] = nodes[..] {
                 traffic.peers.get_mut(&node).map_or(&mut traffic.sources, |peer| &mut peer.addresses).push(address);
+            } else {
+                uncovered.push(address.to_string());
             }
+        }
+        if own.encrypts && self.has_synced {
+            let peers = mesh.active().map(|member| member.id).filter(|peer| !mesh.is_in_other_cluster(*peer));
+            uncovered.extend(peers.filter(|peer| !traffic.encrypts_to(*peer)).map(|peer| mesh.label(peer)));
+            if uncovered.iter().any(|name| !self.uncovered.contains(name)) {
+                tracing::warn!(
+                    ?uncovered,
+                    "node encryption does not cover these nodes or addresses; give every node --node-encryption and a unique address"
+                );
+            }
+            self.uncovered = uncovered;
         }
         Some(traffic)
     }

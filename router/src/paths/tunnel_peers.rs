@@ -50,7 +50,11 @@ impl TunnelPeers {
         for id in std::mem::take(&mut self.changed) {
             let peer = tunnel_peer(mesh, view, links, id).map(|mut peer| {
                 let host = self.hosts.get(&id).into_iter().flat_map(|host| &host.addresses);
-                peer.prefixes.extend(host.copied().map(IpNet::from));
+                // After a takeover, the first IPv4 prefix replaces the inherited ones, so it must wait for the peer's blocks.
+                let awaits_blocks = !peer.prefixes.iter().any(|prefix| prefix.addr().is_ipv4())
+                    && mesh.record(id).is_some_and(|record| record.overlay.iter().any(std::net::IpAddr::is_ipv4));
+                peer.prefixes
+                    .extend(host.copied().filter(|address| address.is_ipv6() || !awaits_blocks).map(IpNet::from));
                 TunnelPeer { eager: peer.eager && is_small, ..peer }
             });
             match peer {

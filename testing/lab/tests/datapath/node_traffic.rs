@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use meshwork_lab::sequenced::flow_while;
 use meshwork_lab::{Capture, Host, Lab, Namespace, Ping};
 
 use crate::support::{finish_capture, wait_for_ping, wait_until, wait_until_healthy};
@@ -108,6 +109,16 @@ fn pods_see_the_address_of_a_kubernetes_node_and_reply_encrypted() {
         assert_eq!(udp((pod.namespace(), pod.addresses()[family]), end(h1, family), SECRET), None);
     }
     assert_only_public(&finish_capture(&lab, capture));
+}
+
+#[test]
+fn host_addresses_do_not_displace_pod_routes_in_a_takeover() {
+    let lab = lab("nodetakeover", &["--node-uid", "uid"]);
+    let [one, other] = [1, 2].map(|number| lab.host(number).pod("a").unwrap());
+    wait_for_ping(&one, &other);
+    let take_over = |number| lab.host(number).take_over().and_then(|()| lab.wait_until_ready(Duration::from_secs(30)));
+    let (datagrams, ..) = flow_while((&one, &other), 500, || [1, 2, 1].into_iter().try_for_each(take_over)).unwrap();
+    assert_eq!(datagrams.lost, 0);
 }
 
 #[test]

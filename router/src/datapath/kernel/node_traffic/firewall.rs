@@ -2,17 +2,22 @@
 
 use std::net::IpAddr;
 
-use super::{NodeTraffic, UNDERLAY_MARK};
+use super::{NodeTraffic, UNDERLAY_MARK, VRRP};
 use crate::config::ExemptPort;
-use crate::datapath::kernel::POD_LINK_PREFIX;
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::guard::{
     CLEAR_BLOCKED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, TABLE, VXLAN_INNER, element, line, rule,
 };
+use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
 
 /// Connection mark bit: a node opened the connection through the overlay.
 const OVERLAY_MARK: u32 = 0x10;
 
+/// Packet mark bit whose only effect is that setting it repeats the route lookup.
+const REROUTE_MARK: u32 = 0x10;
+
+/// Exempt packets that IPVS has routed into the overlay.
+const REROUTE: &str = "node_reroute";
 /// Runs between connection tracking and DNAT.
 const INBOUND: &str = "node_inbound";
 /// Runs after DNAT, which restores the destination of masqueraded replies.
@@ -22,7 +27,8 @@ const GUARD: &str = "node_guard";
 /// Decapsulated VXLAN packets with a valid source.
 const VXLAN: &str = "node_vxlan";
 
-const CHAINS: [(&str, &str); 4] = [
+const CHAINS: [(&str, &str); 5] = [
+    (REROUTE, "{ type route hook output priority 0; }"),
     (INBOUND, "{ type filter hook prerouting priority -140; }"),
     (MARKING, "{ type filter hook prerouting priority -90; }"),
     (GUARD, ""),
@@ -32,7 +38,8 @@ const CHAINS: [(&str, &str); 4] = [
 /// Continues the guard script in the same transaction, ahead of the perimeter's rules.
 pub(in crate::datapath::kernel) fn append(script: &mut String, overlay: &Overlay, traffic: Option<&NodeTraffic>) {
     for (chain, hook) in CHAINS {
-        let (hook, command) = if traffic.is_some() { (hook, "flush") } else { ("", "delete") };
+        let is_used = traffic.is_some_and(|traffic| chain != REROUTE || traffic.exempt_ports.is_some());
+        let (hook, command) = if is_used { (hook, "flush") } else { ("", "delete") };
         line(script, &format!("add chain {TABLE} {chain} {hook}\n{command} chain {TABLE} {chain}"));
     }
     let Some(traffic) = traffic else { return };
@@ -41,6 +48,7 @@ pub(in crate::datapath::kernel) fn append(script: &mut String, overlay: &Overlay
     keep_sources(script);
     if let Some(ports) = &traffic.exempt_ports {
         guard_encrypted(script, ports);
+        reroute_exempt(script, ports);
     }
     if let Some(vxlan) = &overlay.clear {
         rule(script, VXLAN, &format!("udp dport {} return", vxlan.port));
@@ -67,6 +75,8 @@ fn sets(script: &mut String, overlay: &Overlay, traffic: &NodeTraffic) {
         };
         let text = |address: IpAddr| of_family(&address).then(|| address.to_string());
         set("host", "", true, traffic.own.iter().copied().filter_map(text).collect());
+        // Earlier releases flush this set and none of the others, which ends source preservation after a downgrade.
+        set("unmasqueraded", "", false, traffic.own.iter().copied().filter_map(text).collect());
         set("nodes", "", is_complete, traffic.peer_addresses().filter_map(|(_, address)| text(address)).collect());
         set("encrypting", "", is_complete, traffic.encrypted().filter_map(|(_, address, _)| text(address)).collect());
 
@@ -90,7 +100,12 @@ fn inbound(script: &mut String, overlay: &Overlay, traffic: &NodeTraffic) {
         rule(script, INBOUND, &format!("{ip} saddr != @overlay{family} ct mark set ct mark | {OVERLAY_MARK:#x}"));
         let refused = match traffic.exempt_ports {
             Some(_) => format!("{ip} saddr @overlay{family} {ip} saddr != {pods}"),
-            None => String::new(),
+            None => {
+                // The reset ends a pod's connection whose conntrack entry was lost.
+                let reset = format!("meta l4proto tcp counter name {HIDDEN} reject with tcp reset");
+                rule(script, INBOUND, &format!("{ip} daddr @host{family} {reset}"));
+                String::new()
+            }
         };
         rule(script, INBOUND, &format!("{ip} daddr @host{family} {refused} counter name {HIDDEN} drop"));
     }
@@ -104,8 +119,9 @@ fn keep_sources(script: &mut String) {
     // ICMP errors quote the packet.
     rule(script, "guard", &format!("{from_node} ct state related {drop}"));
     for (ip, family, _) in FAMILIES {
+        let kept = format!("{ip} saddr @kept_sources{family} {ip} saddr @unmasqueraded{family}");
         let accepted = format!("{ip} daddr @overlay{family} {ip} daddr != @needs_snat{family}");
-        rule(script, KEEP_SOURCE, &format!("{ip} saddr @kept_sources{family} {accepted} snat {ip} to {ip} saddr"));
+        rule(script, KEEP_SOURCE, &format!("{kept} {accepted} snat {ip} to {ip} saddr"));
         // If a conntrack entry is lost, a pod's reply looks like a new connection to the node.
         let midstream = format!("ct state new tcp flags & syn == 0 {ip} daddr @nodes{family}");
         rule(
@@ -130,9 +146,22 @@ fn guard_encrypted(script: &mut String, ports: &[ExemptPort]) {
             rule(script, GUARD, &format!("meta l4proto {protocol} th {field} {number} return"));
         }
     }
+    rule(script, GUARD, &format!("meta l4proto {VRRP} return"));
     // Neighbour discovery, and traffic that this host routes for other machines, have an underlay input interface.
     for sender in ["meta iif 0".to_owned(), format!("iifname \"{POD_LINK_PREFIX}*\"")] {
         rule(script, GUARD, &format!("{sender} counter name {CLEAR_BLOCKED} drop"));
+    }
+}
+
+/// IPVS looks up a backend's route without ports, and so misses the exemptions, such as that of the API server.
+fn reroute_exempt(script: &mut String, ports: &[ExemptPort]) {
+    rule(script, REROUTE, &format!("oifname != {TUN_NAME:?} accept"));
+    for (ip, family, _) in FAMILIES {
+        rule(script, REROUTE, &format!("{ip} daddr != @encrypting{family} accept"));
+    }
+    for ExemptPort { protocol, number } in ports {
+        let mark = format!("meta mark set meta mark | {REROUTE_MARK:#x}");
+        rule(script, REROUTE, &format!("meta l4proto {protocol} th dport {number} {mark}"));
     }
 }
 

@@ -24,6 +24,9 @@ use crate::config::ExemptPort;
 /// Packet mark bit: a pod's packet to a node, in a connection that did not arrive through the overlay.
 const UNDERLAY_MARK: u32 = 0x20;
 
+/// The IP protocol number of VRRP. It is exempt, because a stopped daemon would otherwise duplicate a floating address.
+const VRRP: u8 = 112;
+
 /// The desired state for host addresses.
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
@@ -40,6 +43,12 @@ pub(crate) struct NodeTraffic {
 }
 
 impl NodeTraffic {
+    /// Whether node encryption covers any address of a peer.
+    pub(crate) fn encrypts_to(&self, peer: PeerId) -> bool {
+        let record = self.peers.get(&peer).filter(|record| record.encrypts);
+        record.is_some_and(|record| record.addresses.iter().any(|address| self.source_for(*address).is_some()))
+    }
+
     fn peer_addresses(&self) -> impl Iterator<Item = (PeerId, IpAddr)> {
         self.peers.iter().flat_map(|(peer, record)| record.addresses.iter().map(|address| (*peer, *address)))
     }

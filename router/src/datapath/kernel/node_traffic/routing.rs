@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowAction, FlowRule, LOCAL_TABLE, Netlink, Route, RouteFilter};
 
-use super::{NodeTraffic, UNDERLAY_MARK};
+use super::{NodeTraffic, UNDERLAY_MARK, VRRP};
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
 use crate::datapath::kernel::underlay::has_ipv6;
@@ -101,8 +101,11 @@ fn rules(overlay: &Overlay, traffic: &NodeTraffic, first: u32) -> BTreeSet<FlowR
         rules.insert(replies);
         let Some(ports) = &traffic.exempt_ports else { continue };
         let end = rule(PRIORITIES - 1, anywhere, FlowAction::Nop);
+        let mut exempt = rule(1, anywhere, FlowAction::Goto(end.priority));
+        exempt.ip_protocol = Some(VRRP);
+        rules.insert(exempt);
         for port in ports {
-            let mut to_port = rule(1, anywhere, FlowAction::Goto(end.priority));
+            let mut to_port = exempt;
             to_port.ip_protocol = Some(port.protocol);
             let mut from_port = to_port;
             to_port.destination_port = Some(port.number);
