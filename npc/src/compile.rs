@@ -114,6 +114,14 @@ impl<'a> Compiler<'a> {
             self.steps(&tiers.baseline, direction, ports, &Verdict::Accept, &mut steps);
         } else {
             self.steps(&tiers.namespaced, direction, ports, &Verdict::Accept, &mut steps);
+            if direction == Direction::Egress {
+                // Isolation exempts the pod's own node, and must not thereby lift a Baseline rule for it.
+                let mut baseline = Vec::new();
+                self.steps(&tiers.baseline, direction, ports, &Verdict::Accept, &mut baseline);
+                let onwards =
+                    self.add(direction, baseline).map(|chain| always(Verdict::Continue(chain), Counter::Nothing));
+                steps.extend(onwards.map(|step| Step { peer: PeerMatch::In(THIS_HOST.to_owned()), ..step }));
+            }
             let isolating = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
             steps.push(always(Verdict::Deny, Counter::Isolation(isolating, direction)));
         }

@@ -181,14 +181,14 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
         Some(found) => return found.into(),
     }
     if !tiers.namespaced.is_empty() {
-        return match asked.first(&tiers.namespaced, direction) {
-            _ if is_own_node => DirectionVerdict::Always,
-            Some(found) => found.into(),
+        match asked.first(&tiers.namespaced, direction) {
+            Some(found) => return found.into(),
+            None if is_own_node => {}
             None => {
                 let by = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
-                DirectionVerdict::Isolated { by, nearest: asked.nearest(&tiers.namespaced, direction) }
+                return DirectionVerdict::Isolated { by, nearest: asked.nearest(&tiers.namespaced, direction) };
             }
-        };
+        }
     }
     match asked.first(&tiers.baseline, direction) {
         Some(Found { action: Some(Action::Pass), .. }) | None if is_own_node => DirectionVerdict::Always,

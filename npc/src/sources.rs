@@ -270,7 +270,10 @@ impl Sources {
             match pods.iter_mut().find(|known| is_told || known.labels == pod.labels) {
                 // A host-network pod has only its node's addresses.
                 Some(known) if known.host_network => {}
-                Some(known) => known.addresses.extend(&pod.addresses),
+                Some(known) => {
+                    known.addresses.extend(&pod.addresses);
+                    known.node = known.node.take().or_else(|| pod.node.clone());
+                }
                 None => pods.push(pod.clone()),
             }
         }

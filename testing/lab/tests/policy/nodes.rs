@@ -1,14 +1,14 @@
 //! Policy between pods and nodes, and behind the masquerading of other software.
 
 use std::io::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpStream};
 
 use meshwork_lab::Lab;
 
 use super::flush::wait_for_rules;
 use super::manifests::{DB_FROM_WEB, DENY_ALL, Manifests};
 use super::support::{wait_for_ping, wait_until};
-use super::{connect, enforces, listen, reaches, wait_for_connections};
+use super::{DEADLINE, PORT, connect, enforces, listen, reaches, wait_for_connections};
 
 #[test]
 fn rules_match_nodes_by_host_address_and_pods_despite_masquerading() {
@@ -47,7 +47,8 @@ fn only_cluster_wide_egress_rules_apply_to_the_pods_own_node() {
     enforces(host, &["lab/nothing"]);
     let (listener, _probed) = (listen(host.namespace()), listen(web.namespace()));
     let [v4, v6] = host.underlay();
-    let mut client = connect(web.namespace(), v4).expect("NetworkPolicy does not isolate a pod from its node");
+    let client = web.namespace().run(|| TcpStream::connect_timeout(&(v4, PORT).into(), DEADLINE)).unwrap();
+    let mut client = client.expect("NetworkPolicy does not isolate a pod from its node");
     let _server = listener.accept().unwrap();
 
     for (tier, peer) in [("Admin", "nodes: {}"), ("Baseline", "networks: ['0.0.0.0/0', '::/0']")] {
@@ -62,8 +63,8 @@ spec:
   subject: {{pods: {{namespaceSelector: {{}}, podSelector: {{matchLabels: {{app: web}}}}}}}}
   egress: [{{action: Deny, to: [{{{peer}}}]}}]"
         );
-        manifests.put("nothing", &policy);
-        enforces(host, &[&name]);
+        manifests.put("cluster", &policy);
+        enforces(host, &[&name, "lab/nothing"]);
         wait_until("a reset of the open connection", || client.write_all(b"x").is_err());
         for address in [v4, v6, IpAddr::from([169, 254, 1, 1])] {
             wait_until("a connection from the unselected pod", || connect(db.namespace(), address).is_some());
