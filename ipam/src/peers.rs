@@ -49,6 +49,8 @@ pub(crate) struct Peers {
     removals: BTreeMap<PeerId, Ballot>,
     /// The keys of `removals`.
     removed: BTreeSet<PeerId>,
+    /// When this incarnation learned of each removal.
+    removed_at: BTreeMap<PeerId, Instant>,
 }
 
 impl Peers {
@@ -65,6 +67,7 @@ impl Peers {
             synced: false,
             removals: BTreeMap::new(),
             removed: BTreeSet::new(),
+            removed_at: BTreeMap::new(),
         }
     }
 
@@ -87,7 +90,7 @@ impl Peers {
     }
 
     /// Recomputes the set of removed peers. Returns whether it changed.
-    pub(crate) fn update_removed(&mut self, snapshot: &Snapshot) -> bool {
+    pub(crate) fn update_removed(&mut self, now: Instant, snapshot: &Snapshot) -> bool {
         let mut latest: BTreeMap<PeerId, Ballot> = BTreeMap::new();
         let remote = self.members.iter().map(|(remover, member)| (*remover, &member.removals));
         for (writer, removals) in remote.chain([(self.me, &snapshot.removals)]) {
@@ -100,6 +103,9 @@ impl Peers {
         latest.retain(|peer, removal| *removal > Ballot { round: round(*peer), writer: *peer });
         let changed = !latest.keys().eq(&self.removed);
         self.removed = latest.keys().copied().collect();
+        if changed {
+            self.removed_at = latest.keys().map(|peer| (*peer, *self.removed_at.get(peer).unwrap_or(&now))).collect();
+        }
         self.removals = latest;
         for peer in self.removed.difference(&self.alive) {
             if self.is_settled(snapshot, *peer) {
@@ -131,6 +137,11 @@ impl Peers {
     /// Since when this incarnation has known that a peer was once alive.
     pub(crate) fn known_since(&self, peer: PeerId) -> Option<Instant> {
         self.roster.get(&peer).map(|entry| entry.since)
+    }
+
+    /// Whether the unreachable `peer` was still seen after the removal of `removed`.
+    pub(crate) fn outlived(&self, peer: PeerId, removed: PeerId) -> bool {
+        self.removed_at.get(&removed).is_some_and(|at| self.last_seen(peer) > Some(*at))
     }
 
     /// A peer's last known IPv4 range.

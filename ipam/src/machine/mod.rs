@@ -336,7 +336,7 @@ impl Ipam {
 
     fn update_removed(&mut self) {
         // Open transfers to a removed peer may now return to this node.
-        self.agenda.reconcile |= self.peers.update_removed(&self.snapshot);
+        self.agenda.reconcile |= self.peers.update_removed(self.now, &self.snapshot);
         if self.claims.drop_removed(&self.peers) {
             self.rebuild();
         }

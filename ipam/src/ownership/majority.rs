@@ -29,6 +29,11 @@ impl Voters {
     /// The voters among which an unreachable `owner` may have found a majority. Marking peers as removed or adding nodes
     /// must not turn the minority that missed its writes into half.
     pub(crate) fn of_owner(view: &View<'_>, owner: PeerId) -> Self {
+        if view.has_other_range(owner) {
+            return Self(
+                view.all_nodes_except(owner).into_iter().filter(|node| *node != view.me).chain([owner]).collect(),
+            );
+        }
         let (Self(mut voters), peers) = (Self::new(view), view.peers);
         let is_newcomer = |node| match peers.known_since(owner) {
             Some(_) => view.absent_since(owner).is_some_and(|absent| peers.known_since(node) > Some(absent)),
@@ -39,7 +44,7 @@ impl Voters {
         // After a restart, only the remover's range may be known.
         let is_in_range =
             |peer: &PeerId| !view.has_other_range(*peer) && !view.has_other_range(peers.writer_for(*peer));
-        voters.extend(unsettled.filter(is_in_range).chain([owner]));
+        voters.extend(unsettled.filter(is_in_range).filter(|peer| !peers.outlived(owner, *peer)).chain([owner]));
         Self(voters)
     }
 

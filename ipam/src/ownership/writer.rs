@@ -261,7 +261,7 @@ fn withheld_blocks(before: &LocalRecord, record: &OwnershipRecord) -> Vec<Ipv4Ne
 
 fn choose_witnesses(view: &View<'_>, current: &[PeerId]) -> Vec<PeerId> {
     let View { me, peers, ring, .. } = *view;
-    let in_other_ring = |peer| !ring.is_owner(peer) && ring.remote().claims_space(peer);
+    let in_other_ring = |peer| !ring.is_owner(peer) && (ring.remote().claims_space(peer) || view.has_other_range(peer));
     let is_eligible = |peer| peer != me && peers.is_staying(peer) && !in_other_ring(peer);
     let new = peers.alive().iter().copied().filter(|peer| is_eligible(*peer) && !current.contains(peer));
     let mut candidates: Vec<PeerId> = new.filter(|peer| ring.is_owner(*peer) || peers.is_responsive(*peer)).collect();

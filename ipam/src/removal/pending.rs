@@ -270,7 +270,9 @@ impl PendingRemoval {
             // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
             let is_supported = || match self.trigger {
                 Some(Trigger::Departed { .. }) => lacks_only_departed(view, prepare),
-                Some(Trigger::Dead) | None => has_quorum || has_majority(view, prepare),
+                Some(Trigger::Dead) | None => {
+                    has_quorum || (!view.has_other_range(peer) && has_majority(view, prepare))
+                }
             };
             let is_stuck = view.now >= self.started + DEFERRAL_TIMEOUT
                 && prepare.missing().iter().any(|node| !view.peers.is_reachable(*node));

@@ -223,6 +223,34 @@ fn a_cluster_with_another_range_does_not_delay_a_removal() {
 }
 
 #[test]
+fn a_remover_of_another_range_needs_half_of_that_range() {
+    let mut world = mesh(1, Settings::AVAILABLE);
+    let peer = add_cluster(&mut world)[0];
+    let minority = witnesses(&world, peer)[..2].to_vec();
+    minority.iter().chain([&0]).for_each(|node| world.partition(*node, 1));
+    world.destroy(peer);
+    world.run_for(31);
+    let id = world.id(peer);
+    assert_eq!(remove(&mut world, 0, peer), Err(RemovalError::Unfinished(id)));
+    assert_eq!(world.nodes[minority[0]].disk.wards[&id].deed.as_ref().unwrap().ballot.writer, id);
+}
+
+#[test]
+fn earlier_forced_removals_do_not_count_against_a_majority() {
+    let mut world = mesh(5, Settings::AVAILABLE);
+    (1..5).for_each(|node| world.destroy(node));
+    for peer in 1..5 {
+        world.remove(0, peer, true, TIMEOUT);
+        world.run_for(3);
+    }
+    let joiners = [(); 4].map(|()| world.join());
+    world.run_for(30);
+    joiners[..2].iter().for_each(|node| world.destroy(*node));
+    world.run_for(31);
+    assert!(remove(&mut world, 0, joiners[0]).unwrap() > 0);
+}
+
+#[test]
 fn a_majority_that_leaves_at_once_is_removed() {
     for (nodes, leavers) in [(3, 2), (5, 3), (5, 4)] {
         let mut world = mesh(nodes, Settings::AVAILABLE);
