@@ -106,6 +106,21 @@ test-vm:
 	$(ROOT) env MIRROR=$(MIRROR) testing/lab/vm/build-image .cache/vm
 	$(ROOT) env VM_KERNEL=$(VM_KERNEL) VM_NFT=$(VM_NFT) testing/lab/vm/run .cache/vm .cache/vm/meshwork.deb $(VM_STEPS)
 
+# Tests policy and source addresses behind kube-proxy. IPVS runs under QEMU.
+PROXY_MODES ?= iptables nftables ipvs
+.PHONY: test-kube-proxy test-nft
+test-kube-proxy: build
+	@scripts/setup vm apiserver
+	$(if $(filter ipvs,$(PROXY_MODES)),testing/lab/vm/build-initramfs .cache/kube-proxy)
+	for mode in $(PROXY_MODES); do \
+		$(ROOT) testing/lab/vm/kube-proxy .cache/kube-proxy $(BIN) $(MESHWORK_TOOLS)/kubernetes/bin $$mode || exit; \
+	done
+
+# Tests the image's nft beside those of Debian 11 and 13.
+test-nft: build
+	$(ROOT) testing/lab/vm/nft-versions $(BIN) \
+		$(foreach release,bullseye bookworm trixie,"$$(scripts/nft-bundle $(release) "$$(dpkg --print-architecture)")")
+
 # Installs HEAD with `cargo install --git` and runs a mesh from the result.
 test-install:
 	@scripts/setup demo
