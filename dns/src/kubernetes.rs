@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::{Namespace, Service as ServiceObject, ServicePort};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use kube::Api;
-use meshwork_kubernetes::{Churn, DiskCache, Mirror, Monitor, ObjectKey, Server, Watch, WatchEvent, decoded};
+use meshwork_kubernetes::{
+    Churn, DiskCache, ENDPOINT_SLICE_FIELDS, Mirror, Monitor, ObjectKey, Server, Watch, WatchEvent, decoded,
+};
 use tokio::sync::Notify;
 
 use crate::name::WireName;
@@ -34,14 +36,6 @@ const SERVICE_FIELDS: &[&str] = &[
     "spec.ports.name",
     "spec.ports.port",
     "spec.ports.protocol",
-];
-const SLICE_FIELDS: &[&str] = &[
-    "metadata.labels",
-    "addressType",
-    "endpoints.addresses",
-    "endpoints.conditions.ready",
-    "endpoints.hostname",
-    "ports",
 ];
 
 /// Watches the cluster forever. Notifies `changed` when the cluster DNS Service may have changed.
@@ -116,7 +110,7 @@ pub(crate) async fn maintain(
     let client = || connection.client.clone();
     mirror.add(Watch::new(Api::<Namespace>::all(client())).fields(&[]).heartbeat(), Churn::Low, namespaces);
     mirror.add(Watch::new(Api::<ServiceObject>::all(client())).fields(SERVICE_FIELDS), Churn::Low, services);
-    mirror.add(Watch::new(Api::<EndpointSlice>::all(client())).fields(SLICE_FIELDS), Churn::High, slices);
+    mirror.add(Watch::new(Api::<EndpointSlice>::all(client())).fields(ENDPOINT_SLICE_FIELDS), Churn::High, slices);
     mirror.run().await;
 }
 

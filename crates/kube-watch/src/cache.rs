@@ -5,11 +5,11 @@ use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{Context, SHA256, digest};
 use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 
 use crate::Connection;
 
@@ -49,12 +49,29 @@ pub enum CacheError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Envelope<'a> {
+struct Envelope<'a, D> {
     format: u32,
     cluster: &'a str,
     sha256: &'a str,
-    #[serde(borrow)]
-    data: &'a RawValue,
+    data: D,
+}
+
+/// Measures and hashes serialized data without holding it in memory.
+struct Checksum {
+    bytes: usize,
+    hash: Context,
+}
+
+impl Write for Checksum {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.bytes += data.len();
+        self.hash.update(data);
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// A snapshot on disk, bound to one cluster.
@@ -95,7 +112,7 @@ impl DiskCache {
         }
         let mut bytes = Vec::new();
         File::open(self.path())?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-        let envelope: Envelope<'_> = serde_json::from_slice(&bytes).map_err(|_| CacheError::Damaged)?;
+        let envelope: Envelope<'_, &RawValue> = serde_json::from_slice(&bytes).map_err(|_| CacheError::Damaged)?;
         if envelope.format != FORMAT {
             Err(CacheError::Incompatible)
         } else if envelope.sha256 != sha256(envelope.data.get().as_bytes()) {
@@ -116,8 +133,9 @@ impl DiskCache {
     }
 
     fn write(&self, data: &impl Serialize) -> Result<(), CacheError> {
-        let data = &to_raw_value(data).map_err(io::Error::from)?;
-        if data.get().len() > MAX_DATA_BYTES {
+        let mut checksum = Checksum { bytes: 0, hash: Context::new(&SHA256) };
+        serde_json::to_writer(&mut checksum, data).map_err(io::Error::from)?;
+        if checksum.bytes > MAX_DATA_BYTES {
             return Err(CacheError::TooLarge);
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
@@ -127,8 +145,12 @@ impl DiskCache {
         let temporary = self.directory.join(TEMPORARY);
         let mut file =
             BufWriter::new(File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?);
-        let envelope =
-            Envelope { format: FORMAT, cluster: &self.cluster, sha256: &sha256(data.get().as_bytes()), data };
+        let envelope = Envelope {
+            format: FORMAT,
+            cluster: &self.cluster,
+            sha256: &HEXLOWER.encode(checksum.hash.finish().as_ref()),
+            data,
+        };
         serde_json::to_writer(&mut file, &envelope).map_err(io::Error::from)?;
         file.flush()?;
         file.get_ref().sync_all()?;

@@ -15,6 +15,9 @@ use crate::{Monitor, Watch};
 /// How often a missing kind is tried while the definitions are unknown, as with a role written for release 0.1.0.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Such a role is not a fault and may never change.
+const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(300);
+
 /// The names of the cluster's CustomResourceDefinitions. They are unknown unless [`Self::maintain`] is succeeding.
 #[derive(Clone, Default)]
 pub struct Definitions(watch::Sender<Option<BTreeSet<String>>>);
@@ -23,7 +26,8 @@ impl Definitions {
     /// Tracks the relevant names forever. Failures are only logged, because polling takes over.
     pub async fn maintain(&self, client: Client, monitor: &Monitor, is_relevant: impl Fn(&str) -> bool) {
         let kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
-        let watch = Watch::new(Api::<DynamicObject>::all_with(client, &ApiResource::from_gvk(&kind)));
+        let mut watch = Watch::new(Api::<DynamicObject>::all_with(client, &ApiResource::from_gvk(&kind)));
+        watch.max_refused_backoff = MAX_REFUSED_BACKOFF;
         let (mut keys, mut is_current) = (BTreeSet::new(), false);
         let sink = |event| {
             match event {

@@ -12,8 +12,18 @@ const MAX_DEPTH: usize = 32;
 /// Replaces a value that cannot be represented. It is valid nowhere in a policy, so the rule around it fails closed.
 const UNDECODABLE: &str = "<undecodable>";
 
+/// The fields of an EndpointSlice that identify its Service, its ports and its ready endpoints.
+pub const ENDPOINT_SLICE_FIELDS: &[&str] = &[
+    "metadata.labels",
+    "addressType",
+    "endpoints.addresses",
+    "endpoints.conditions.ready",
+    "endpoints.hostname",
+    "ports",
+];
+
 /// A tree of field names. An empty tree selects everything.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Fields(BTreeMap<&'static str, Self>);
 
 impl Fields {

@@ -1,6 +1,6 @@
 //! Summarizes the watches of a process for `status` and for the readiness probe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// The file that `mesh-cluster` keeps rewriting with its health, as JSON, while it has faults.
+    /// The file that `mesh-cluster` keeps rewriting with its health, as JSON, while it has faults or blocks a rollout.
     #[must_use]
     pub fn sidecar_report(daemon_socket: &Path) -> PathBuf {
         daemon_socket.with_file_name("mesh-cluster.health")
@@ -114,7 +114,9 @@ impl Monitor {
         let due: Vec<&Problem> = problems.filter(|problem| state.uses_cache || problem.report_at <= now).collect();
         let failing =
             due.iter().min_by_key(|problem| problem.cause.is_none()).map(|Problem { cause, remedy, .. }| {
-                let kinds = due.iter().map(|problem| problem.kind.as_str()).collect::<Vec<_>>().join(", ");
+                let mut seen = BTreeSet::new();
+                let kinds = due.iter().map(|problem| problem.kind.as_str()).filter(|kind| seen.insert(*kind));
+                let kinds = kinds.collect::<Vec<_>>().join(", ");
                 let cause = cause.as_deref().unwrap_or("the initial list is not complete");
                 let effect = match (state.uses_cache, state.has_synced) {
                     (true, _) => ", so cached data from before the restart is in use",

@@ -6,7 +6,8 @@
 //! - [`stream`]: one list and one watch request; [`fields`] decodes their objects
 //! - [`watch`]: retries them; [`definitions`] signals when an optional kind appears
 //! - [`events`]: delivers typed objects
-//! - [`mirror`]: watches several kinds, and keeps them in a [`cache`] for restarts
+//! - [`on_demand`]: watches only metadata, and fetches the few objects that are needed whole
+//! - [`mirror`]: watches several kinds, and keeps them in an [`object_map`] and a [`cache`] for restarts
 //! - [`health`]: the state of all watches, for `status` and readiness
 
 mod cache;
@@ -16,15 +17,21 @@ mod events;
 mod fields;
 mod health;
 mod mirror;
+mod object_map;
+mod on_demand;
 mod server;
 mod stream;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 pub use cache::{CacheError, DiskCache};
 pub use compat::*;
 pub use definitions::Definitions;
 pub use events::{Listener, ObjectKey, WatchEvent, decoded, watch_all, watch_labelled};
+pub use fields::ENDPOINT_SLICE_FIELDS;
 pub use health::{Health, Monitor};
 pub use mirror::{Churn, Mirror};
+pub use on_demand::Demand;
 pub use server::{Connection, Server, ServerError};
-pub use watch::Watch;
+pub use watch::{ListError, Watch};

@@ -5,9 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::select_all;
@@ -17,6 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::object_map::ObjectMap;
 use crate::stream::Event;
 use crate::{CacheError, DiskCache, Listener, Monitor, ObjectKey, Watch, WatchEvent};
 
@@ -50,7 +49,7 @@ struct Kind<'a> {
     name: String,
     churn: Churn,
     origin: Origin,
-    objects: BTreeMap<ObjectKey, Arc<RawValue>>,
+    objects: ObjectMap,
     listener: Box<dyn Listener<Value> + 'a>,
 }
 
@@ -116,9 +115,9 @@ async fn save_changes(store: &RefCell<Store<'_>>, changed: &Notify) {
             changed.notified().await;
             continue;
         };
-        let bytes: usize = snapshot.values().flatten().map(|object| object.get().len()).sum();
+        let bytes: usize = snapshot.values().map(ObjectMap::json_bytes).sum();
         let cache = cache.clone();
-        let saved = spawn_blocking(move || save(&cache, &snapshot)).await;
+        let saved = spawn_blocking(move || cache.save(&snapshot)).await;
         store.borrow_mut().finish_save(saved.unwrap_or_else(|error| Err(CacheError::Io(error.into()))));
         let interval = MIN_SAVE_INTERVAL.max(Duration::from_secs((bytes / SAVED_BYTES_PER_SECOND) as u64));
         let saved_at = Instant::now();
@@ -129,12 +128,7 @@ async fn save_changes(store: &RefCell<Store<'_>>, changed: &Notify) {
     }
 }
 
-type Snapshot = BTreeMap<String, Vec<Arc<RawValue>>>;
-
-fn save(cache: &DiskCache, snapshot: &Snapshot) -> Result<(), CacheError> {
-    let kinds = snapshot.iter().map(|(name, objects)| (name, objects.iter().map(Arc::as_ref).collect()));
-    cache.save(&kinds.collect::<BTreeMap<_, Vec<&RawValue>>>())
-}
+type Snapshot = BTreeMap<String, ObjectMap>;
 
 /// The objects of all kinds, and how they relate to the cache.
 #[derive(Default)]
@@ -153,7 +147,7 @@ struct Store<'a> {
 impl<'a> Store<'a> {
     fn add(&mut self, name: &str, churn: Churn, listener: impl Listener<Value> + 'a) {
         let (name, listener) = (name.to_owned(), Box::new(listener));
-        self.kinds.push(Kind { name, churn, origin: Origin::Pending, objects: BTreeMap::new(), listener });
+        self.kinds.push(Kind { name, churn, origin: Origin::Pending, objects: ObjectMap::new(), listener });
     }
 
     fn load(&mut self) {
@@ -179,8 +173,7 @@ impl<'a> Store<'a> {
         let kind = &mut self.kinds[index];
         match event {
             Event::Put(key, object) => {
-                let json: Arc<RawValue> = to_raw_value(&object).expect("a JSON value is serializable").into();
-                if kind.objects.insert(key, Arc::clone(&json)).is_none_or(|before| before.get() != json.get()) {
+                if kind.objects.insert(key, to_raw_value(&object).expect("a JSON value is serializable")) {
                     self.deliver_change(index, WatchEvent::Put(object))?;
                 }
             }
@@ -189,7 +182,8 @@ impl<'a> Store<'a> {
                 self.deliver_change(index, WatchEvent::Gone(key))?;
             }
             Event::Listed(keys) => {
-                let gone: Vec<ObjectKey> = kind.objects.keys().filter(|key| !keys.contains(key)).cloned().collect();
+                let gone: Vec<ObjectKey> =
+                    kind.objects.iter().map(|(key, _)| key).filter(|key| !keys.contains(key)).collect();
                 self.has_unsaved |= kind.origin == Origin::Pending;
                 gone.into_iter().try_for_each(|key| self.handle(index, Event::Gone(key)))?;
                 self.complete(index, Origin::Server)?;
@@ -236,8 +230,9 @@ impl<'a> Store<'a> {
         for json in cached {
             // The kind stays pending rather than being used in part.
             let Ok(object) = serde_json::from_str(json.get()) else { return ControlFlow::Continue(()) };
-            if let Entry::Vacant(entry) = kind.objects.entry(ObjectKey::of_json(&object)) {
-                entry.insert(json.into());
+            let key = ObjectKey::of_json(&object);
+            if !kind.objects.contains(&key) {
+                kind.objects.insert(key, json);
                 (kind.listener)(WatchEvent::Put(object))?;
             }
         }
@@ -258,7 +253,7 @@ impl<'a> Store<'a> {
     fn take_snapshot(&mut self) -> Option<Snapshot> {
         self.needs_save().then(|| {
             (self.has_unsaved, self.is_urgent) = (false, false);
-            self.kinds.iter().map(|kind| (kind.name.clone(), kind.objects.values().cloned().collect())).collect()
+            self.kinds.iter().map(|kind| (kind.name.clone(), kind.objects.clone())).collect()
         })
     }
 
@@ -318,7 +313,7 @@ mod tests {
         list(&mut store, 0, &["a", "b"]);
         assert!(store.take_snapshot().is_none(), "one kind is still pending");
         list(&mut store, 1, &["p"]);
-        let saved = save(&cache, &store.take_snapshot().unwrap());
+        let saved = cache.save(&store.take_snapshot().unwrap());
         store.finish_save(saved);
         list(&mut store, 1, &["p"]);
         assert!(store.take_snapshot().is_none(), "nothing has changed");

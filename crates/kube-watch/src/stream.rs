@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::{AsyncBufReadExt, StreamExt};
+use flate2::bufread::GzDecoder;
+use futures_util::{AsyncBufReadExt, AsyncReadExt, StreamExt};
 use kube::Client;
 use kube::api::{ListParams, WatchParams};
 use kube::core::Request;
@@ -21,6 +23,12 @@ use crate::ObjectKey;
 use crate::fields::Fields;
 
 const PAGE_SIZE: u32 = 500;
+
+/// A full page of the largest objects that etcd accepts by default, 1.5 MiB, fits.
+const MAX_PAGE_BYTES: u64 = 1 << 30;
+
+/// Starts a gzip stream (RFC 1952) and no JSON text. The server compresses only large responses.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// The API server's own limit is 60 s.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(65);
@@ -101,6 +109,12 @@ impl From<kube::Error> for Failure {
     }
 }
 
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::unreachable(&error)
+    }
+}
+
 impl From<Elapsed> for Failure {
     fn from(_: Elapsed) -> Self {
         Self::Timeout
@@ -139,12 +153,22 @@ pub(crate) struct Position {
     resource_version: String,
 }
 
+/// Which responses contain whole objects. The others have only metadata.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WholeObjects {
+    Always,
+    InLists,
+    Never,
+}
+
 /// What to request and decode.
+#[derive(Clone)]
 pub(crate) struct Query {
     pub(crate) client: Client,
     pub(crate) fields: Fields,
     pub(crate) labels: Option<String>,
-    pub(crate) metadata_only: bool,
+    pub(crate) field_selector: Option<String>,
+    pub(crate) whole_objects: WholeObjects,
     /// Seconds after which the server ends a watch.
     pub(crate) renewal_s: u32,
 }
@@ -152,12 +176,13 @@ pub(crate) struct Query {
 impl Query {
     pub(crate) async fn list(&self, path: &str, sink: &mut impl Sink) -> Result<Position, Failure> {
         let (collection, mut keys) = (Request::new(path), BTreeSet::new());
-        let mut params = ListParams { label_selector: self.labels.clone(), ..ListParams::default() }.limit(PAGE_SIZE);
-        let build = if self.metadata_only { Request::list_metadata } else { Request::list };
+        let (label_selector, field_selector) = (self.labels.clone(), self.field_selector.clone());
+        let mut params = ListParams { label_selector, field_selector, ..ListParams::default() }.limit(PAGE_SIZE);
+        // One buffer for all pages, so that they leave no holes in the heap.
+        let mut json = Vec::new();
         loop {
-            let request = build(&collection, &params).map_err(kube::Error::BuildRequest)?;
-            let text = timeout(PAGE_TIMEOUT, self.client.request_text(request)).await??;
-            let Page { metadata, items } = serde_json::from_str(&text)?;
+            timeout(PAGE_TIMEOUT, self.read_page(&collection, &params, &mut json)).await??;
+            let Page { metadata, items } = serde_json::from_slice(&json)?;
             for item in items.unwrap_or_default() {
                 let object = self.fields.select(item);
                 let key = ObjectKey::of_json(&object);
@@ -172,11 +197,28 @@ impl Query {
         }
     }
 
+    async fn read_page(&self, collection: &Request, params: &ListParams, json: &mut Vec<u8>) -> Result<(), Failure> {
+        let build = if self.whole_objects == WholeObjects::Never { Request::list_metadata } else { Request::list };
+        let mut request = build(collection, params).map_err(kube::Error::BuildRequest)?;
+        request.headers_mut().insert("accept-encoding", "gzip".parse().expect("a valid header value"));
+        let mut body = Vec::new();
+        pin!(self.client.request_stream(request).await?).take(MAX_PAGE_BYTES).read_to_end(&mut body).await?;
+        if body.starts_with(&GZIP_MAGIC) {
+            json.clear();
+            // Unlike `read_to_end`, this leaves spare capacity untouched, and therefore not resident.
+            let mut decoder = GzDecoder::new(body.as_slice()).take(MAX_PAGE_BYTES);
+            io::copy(&mut decoder, json as &mut dyn io::Write)?;
+        } else {
+            *json = body;
+        }
+        Ok(())
+    }
+
     /// Reports changes until the server ends the watch.
     pub(crate) async fn watch(&self, position: &mut Position, sink: &mut impl Sink) -> Result<(), Failure> {
-        let params =
-            WatchParams { label_selector: self.labels.clone(), ..WatchParams::default() }.timeout(self.renewal_s);
-        let build = if self.metadata_only { Request::watch_metadata } else { Request::watch };
+        let (label_selector, field_selector) = (self.labels.clone(), self.field_selector.clone());
+        let params = WatchParams { label_selector, field_selector, ..WatchParams::default() }.timeout(self.renewal_s);
+        let build = if self.whole_objects == WholeObjects::Always { Request::watch } else { Request::watch_metadata };
         let request =
             build(&position.collection, &params, &position.resource_version).map_err(kube::Error::BuildRequest)?;
         let mut lines = pin!(timeout(RESPONSE_TIMEOUT, self.client.request_stream(request)).await??.lines());
@@ -184,8 +226,7 @@ impl Query {
         loop {
             match timeout(if established { idle_timeout } else { SETTLE_TIME }, lines.next()).await {
                 Ok(Some(line)) => {
-                    position.resource_version =
-                        self.apply(&line.map_err(|error| Failure::unreachable(&error))?, sink)?;
+                    position.resource_version = self.apply(&line?, sink)?;
                 }
                 Ok(None) if established => return Ok(()),
                 Ok(None) => return Err(Failure::Unreachable("the watch was closed immediately".to_owned())),

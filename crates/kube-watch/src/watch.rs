@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::events::tracked;
 use crate::fields::Fields;
 use crate::health::Registration;
-use crate::stream::{Event, FORBIDDEN, Failure, NOT_FOUND, Position, Query, RESPONSE_TIMEOUT, Sink};
+use crate::stream::{Event, FORBIDDEN, Failure, NOT_FOUND, Position, Query, RESPONSE_TIMEOUT, Sink, WholeObjects};
 use crate::{Definitions, Listener, Monitor, decoded};
 
 /// Jitter adds up to 100% to these delays. The maximum is low because new pods wait until their node has seen them.
@@ -20,7 +22,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
 /// For failures that last until an operator acts.
-const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(15);
+pub(crate) const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(15);
 
 /// Only a watch that lasts this long resets the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
@@ -29,22 +31,29 @@ const STABLE_TIME: Duration = Duration::from_secs(10);
 const ABSENCE_GRACE: Duration = Duration::from_secs(5);
 
 const RENEWAL_S: u32 = 290;
-const HEARTBEAT_RENEWAL_S: u32 = 20;
+const HEARTBEAT_RENEWAL_S: u32 = 15;
+
+/// Why [`Watch::list_once`] failed.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct ListError(Failure);
 
 /// The settings of a watch.
 #[must_use]
+#[derive(Clone)]
 pub struct Watch {
     /// Names the kind in messages and in the cache.
     pub(crate) name: String,
     /// The collection's path in each supported API version, in order of preference.
-    paths: Vec<String>,
-    query: Query,
+    pub(crate) paths: Vec<String>,
+    pub(crate) query: Query,
     /// Set for optional kinds.
     definitions: Option<Definitions>,
     skip_if_forbidden: bool,
+    pub(crate) max_refused_backoff: Duration,
     /// If set, a single 404 at startup does not prove that the kind is gone.
     pub(crate) has_cached_objects: bool,
-    monitor: Monitor,
+    pub(crate) monitor: Monitor,
 }
 
 impl Watch {
@@ -58,11 +67,13 @@ impl Watch {
                 client,
                 fields: Fields::default(),
                 labels: None,
-                metadata_only: K::metadata_api(),
+                field_selector: None,
+                whole_objects: if K::metadata_api() { WholeObjects::Never } else { WholeObjects::Always },
                 renewal_s: RENEWAL_S,
             },
             definitions: None,
             skip_if_forbidden: false,
+            max_refused_backoff: MAX_REFUSED_BACKOFF,
             has_cached_objects: false,
             monitor: Monitor::default(),
         }
@@ -75,7 +86,9 @@ impl Watch {
     /// Decodes only the name, the namespace and these dotted paths. A path applies to each item of a list.
     pub fn fields(mut self, paths: &[&'static str]) -> Self {
         self.query.fields = Fields::new(paths);
-        self.query.metadata_only = paths.iter().all(|path| path.starts_with("metadata."));
+        if paths.iter().all(|path| path.starts_with("metadata.")) {
+            self.query.whole_objects = WholeObjects::Never;
+        }
         self
     }
 
@@ -83,6 +96,17 @@ impl Watch {
     pub fn labels(mut self, selector: &str) -> Self {
         self.query.labels = Some(selector.to_owned());
         self
+    }
+
+    /// Watches only the objects that match a field selector. An object that stops matching is reported as deleted.
+    pub fn field_selector(mut self, selector: &str) -> Self {
+        self.query.field_selector = Some(selector.to_owned());
+        self
+    }
+
+    /// Watches only the object with this name.
+    pub fn object(self, name: &str) -> Self {
+        self.field_selector(&format!("metadata.name={name}"))
     }
 
     /// Treats the kind as empty while the server does not serve it.
@@ -118,13 +142,33 @@ impl Watch {
         self.feed(tracked(decoded(listener))).await;
     }
 
+    /// Returns the current objects instead of watching them.
+    ///
+    /// # Errors
+    /// A request failed. It is not retried.
+    pub async fn list_once(self) -> Result<Vec<Value>, ListError> {
+        self.collect().await.map_err(ListError)
+    }
+
+    pub(crate) async fn collect(&self) -> Result<Vec<Value>, Failure> {
+        let mut objects = Vec::new();
+        let mut sink = |event| {
+            if let Event::Put(_, object) = event {
+                objects.push(object);
+            }
+            ControlFlow::Continue(())
+        };
+        self.list(&mut sink).await?;
+        Ok(objects)
+    }
+
     pub(crate) async fn feed(self, mut sink: impl Sink) {
         // The only error that is not retried is a stopped listener.
         let _ = self.retry(&self.monitor.register(&self.name), &mut sink).await;
     }
 
     async fn retry(&self, health: &Registration, sink: &mut impl Sink) -> Result<Infallible, Failure> {
-        let delays = || (backoff(MAX_BACKOFF), backoff(MAX_REFUSED_BACKOFF));
+        let delays = || (backoff(MAX_BACKOFF), backoff(self.max_refused_backoff));
         let ((mut transient, mut refused), mut position, mut trust_absence) =
             (delays(), None, !self.has_cached_objects);
         loop {
@@ -167,6 +211,10 @@ impl Watch {
                 }
                 (Err(failure), _) => {
                     health.fail(&failure);
+                    // Optional kinds have few objects, so lists can stand in for a watch that the role lacks.
+                    if self.definitions.is_some() && matches!(failure, Failure::Status(FORBIDDEN, _)) {
+                        position = None;
+                    }
                     let (skip, delay) = match failure {
                         Failure::NotServed => (self.definitions.is_some(), refused.next()),
                         Failure::Status(FORBIDDEN, _) => (self.skip_if_forbidden && roles_are_loaded, refused.next()),
@@ -233,6 +281,6 @@ fn plural(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-fn backoff(max: Duration) -> impl Iterator<Item = Duration> {
+pub(crate) fn backoff(max: Duration) -> impl Iterator<Item = Duration> {
     ExponentialBuilder::new().with_min_delay(MIN_BACKOFF).with_max_delay(max).with_jitter().without_max_times().build()
 }
