@@ -54,7 +54,10 @@ impl fmt::Display for ObjectName {
 /// The objects of each source, and their merged view.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
+    /// Everything but the pods.
     cluster: World,
+    /// The API server's addresses for each of its pods. Merging changes no other field, so the rest is stored only in `world`.
+    listed_pods: BTreeMap<PodName, Box<[IpAddr]>>,
     files: World,
     /// By the node's id.
     mesh: BTreeMap<String, MeshNode>,
@@ -77,18 +80,34 @@ impl Sources {
     /// Inserts or replaces an object.
     pub fn put(&mut self, source: Source, object: Object) {
         let name = object.name();
-        self.of(source).put(object);
+        match (source, object) {
+            (Source::Cluster, Object::Pod(name, Some(pod))) => {
+                self.listed_pods.insert(name.clone(), pod.addresses.iter().copied().collect());
+                self.world.pods.insert(name, pod);
+            }
+            (Source::Cluster, Object::Pod(name, None)) => _ = self.listed_pods.remove(&name),
+            (_, object) => self.of(source).put(object),
+        }
         self.merge(&name);
     }
 
     /// Removes an object.
     pub fn remove(&mut self, source: Source, name: &ObjectName) {
-        self.of(source).remove(name);
+        match (source, name) {
+            (Source::Cluster, ObjectName::Pod(name)) => _ = self.listed_pods.remove(name),
+            _ => self.of(source).remove(name),
+        }
         self.merge(name);
     }
 
     /// Replaces all objects of a source. `differences` names those that changed.
-    pub fn replace(&mut self, source: Source, world: World, differences: &[ObjectName]) {
+    pub fn replace(&mut self, source: Source, mut world: World, differences: &[ObjectName]) {
+        if source == Source::Cluster {
+            self.listed_pods.clear();
+            for (name, pod) in std::mem::take(&mut world.pods) {
+                self.put(source, Object::Pod(name, Some(pod)));
+            }
+        }
         *self.of(source) = world;
         differences.iter().for_each(|name| self.merge(name));
     }
@@ -107,9 +126,10 @@ impl Sources {
             }
             self.update_holders(&before, &now, &mut pods, &mut moved);
         }
-        let told = [&self.cluster, &self.files].into_iter().flat_map(|world| &world.pods);
-        let others = told.filter(|(_, pod)| !pod.addresses.is_disjoint(&moved)).map(|(name, _)| name.clone());
-        pods.extend(others);
+        let listed = self.listed_pods.iter().filter(|(_, addresses)| addresses.iter().any(|one| moved.contains(one)));
+        pods.extend(listed.map(|(name, _)| name.clone()));
+        let in_files = self.files.pods.iter().filter(|(_, pod)| !pod.addresses.is_disjoint(&moved));
+        pods.extend(in_files.map(|(name, _)| name.clone()));
         pods.into_iter().for_each(|name| self.merge(&ObjectName::Pod(name)));
     }
 
@@ -189,7 +209,7 @@ impl Sources {
     #[must_use]
     pub fn tells_of(&self, source: Source, pod: &PodName) -> bool {
         match source {
-            Source::Cluster => self.cluster.pods.contains_key(pod),
+            Source::Cluster => self.listed_pods.contains_key(pod),
             Source::Files => self.files.pods.contains_key(pod),
         }
     }
@@ -256,10 +276,13 @@ impl Sources {
     /// first, and different labels yield separate pods. If the API server names the pod's node, reports from other nodes are
     /// ignored.
     fn merge_pod(&mut self, name: &PodName) {
-        let listed = self.cluster.pods.get(name);
+        let listed = self.listed_pods.get(name).zip(self.world.pods.get_mut(name)).map(|(addresses, merged)| Pod {
+            addresses: addresses.iter().copied().collect(),
+            ..std::mem::take(merged)
+        });
         let is_of_files = listed.is_none() && self.files.pods.contains_key(name);
-        let runs_on = listed.and_then(|pod| pod.node.as_ref());
-        let mut told = [&self.cluster, &self.files].into_iter().filter_map(|world| world.pods.get(name));
+        let runs_on = listed.as_ref().and_then(|pod| pod.node.as_ref());
+        let mut told = listed.iter().chain(self.files.pods.get(name));
         let mut pods: Vec<Pod> = told.next().cloned().into_iter().collect();
         let is_told = !pods.is_empty();
         let in_mesh = |here: bool| {

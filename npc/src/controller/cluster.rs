@@ -69,7 +69,8 @@ impl Kind {
         let watch = Watch::new(api(self.versions[0])).fields(self.fields);
         let watch = self.versions[1..].iter().fold(watch, |watch, version| watch.or_version(&api(version)));
         match self.name {
-            "Node" | "Pod" => (watch, Churn::High),
+            "Node" => (watch, Churn::High),
+            "Pod" => (watch.field_selector("status.phase!=Succeeded,status.phase!=Failed"), Churn::High),
             "Namespace" => (watch, Churn::Low),
             "NetworkPolicy" => (watch.heartbeat(), Churn::Low),
             "ClusterNetworkPolicy" => (watch.optional(definitions), Churn::Low),

@@ -15,8 +15,8 @@ use super::{Update, enqueue};
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(900);
 
-/// The maximum while there is a warning, so that it clears soon after the policies are deleted.
-const WARNING_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum while there is a warning, so that it clears sooner. A check takes up to seven requests.
+const WARNING_POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Policies named in one warning.
 const MAX_NAMED: u32 = 5;
