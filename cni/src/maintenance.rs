@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::model::{ConnectionState, PeerState, Status};
+use meshwork_api::model::{ConnectionState, IpamState, PeerState, Status};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -28,9 +28,12 @@ struct ValidAttachment {
 }
 
 /// Fails if ADD cannot be served. Unreachable peers alone are not a failure, because each partition keeps working.
+///
+/// Neither is a wait for addresses on a node that is in service. The runtime would mark the Node as not ready, which evicts its
+/// working pods, and `NetworkUnavailable` already keeps new ones away.
 pub(crate) fn status(client: &Client) -> Result<(), CniError> {
     let status: Status = client.get("/v1/status").map_err(unavailable)?;
-    if status.ready {
+    if status.ready || status.ipam.state == IpamState::Waiting && !status.overlay.is_empty() {
         return Ok(());
     }
     let details = match status.reasons.as_slice() {

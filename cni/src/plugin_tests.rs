@@ -241,7 +241,10 @@ fn status_reports_readiness_for_add() {
     let scene = Scene::new("cni-status");
     let status = || invoke_with(&scene, "STATUS", "1.1.0", &json!({}));
     assert_eq!(status(), (Value::Null, false));
+    let waiting = json!({ "state": "waiting", "reason": "", "range": [], "owned": 1, "allocated": 1 });
     for (says, code) in [
+        (json!({ "ready": false, "ipam": waiting }), None),
+        (json!({ "ready": false, "ipam": waiting, "overlay": [] }), Some(50)),
         (json!({ "ready": false, "reasons": ["addresses: no ring yet"] }), Some(50)),
         (json!({ "ready": false, "peers": { "alive": 1, "dead": 2 }, "connections": { "retrying": 2 } }), Some(51)),
         (json!({ "healthy": false, "peers": { "alive": 1, "dead": 2 }, "connections": { "retrying": 2 } }), None),
