@@ -74,6 +74,8 @@ rules:
 # Read ServiceExports and update their status.
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch] }
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status], verbs: [patch] }
+# Notice when that API is installed, without polling.
+- { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch] }
 # Check that pod addresses do not overlap the Service CIDRs.
 - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list] }
 ---
@@ -250,8 +252,8 @@ spec:
       volumes:
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
-      - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
-      - { name: networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
+      - { name: plugins, hostPath: { path: "/opt/cni/bin", type: DirectoryOrCreate } }
+      - { name: networks, hostPath: { path: "/etc/cni/net.d", type: DirectoryOrCreate } }
       - { name: xtables-lock, hostPath: { path: /run/xtables.lock, type: FileOrCreate } }
       - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
       - { name: settings, hostPath: { path: /proc/sys/net, type: Directory } }

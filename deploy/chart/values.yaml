@@ -6,6 +6,11 @@ image:
   tag: ""
   pullPolicy: IfNotPresent
 
+# Where the container runtime looks for CNI plugins and configuration; see docs/install/distributions.md.
+cni:
+  binDir: /opt/cni/bin
+  confDir: /etc/cni/net.d
+
 # To join an existing mesh, set this to the output of `kubectl meshwork invite` in a member cluster.
 join: ""
 

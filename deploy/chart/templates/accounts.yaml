@@ -26,9 +26,11 @@ rules:
 # Read ServiceExports and update their status.
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [list, watch] }
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status], verbs: [patch] }
+# Notice when that API is installed, without polling.
+- { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch] }
 {{- if .Values.imports }}
 # Create ServiceImports and their EndpointSlices.
-- { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, create, patch, delete] }
+- { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, watch, create, patch, delete] }
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports/status], verbs: [patch] }
 - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [create, patch, delete] }
 {{- end }}

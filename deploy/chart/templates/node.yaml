@@ -133,8 +133,8 @@ spec:
       volumes:
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
-      - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
-      - { name: networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
+      - { name: plugins, hostPath: { path: {{ (.Values.cni).binDir | default "/opt/cni/bin" | quote }}, type: DirectoryOrCreate } }
+      - { name: networks, hostPath: { path: {{ (.Values.cni).confDir | default "/etc/cni/net.d" | quote }}, type: DirectoryOrCreate } }
       - { name: xtables-lock, hostPath: { path: /run/xtables.lock, type: FileOrCreate } }
       - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
       - { name: settings, hostPath: { path: /proc/sys/net, type: Directory } }

@@ -98,6 +98,8 @@ fn build(flags: &Flags) -> Result<u64, ImageError> {
     }
     let layer = own.try_fold(layer, |layer, (program, path)| layer.program(&flags.system, &program, path))?;
     let layer = layer.with_link(Path::new("/bin").join(ELECTION), "mesh-cluster").with_folder("/tmp");
+    // Runtimes name pod namespaces /var/run/netns/…, and the manifest mounts them at /run/netns.
+    let layer = layer.with_folder("/run").with_link("/var/run", "../run");
     let layer = match std::fs::read(CA_BUNDLE) {
         Ok(authorities) => layer.with(CA_BUNDLE, authorities, 0o644),
         Err(_) => layer,

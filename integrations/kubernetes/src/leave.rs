@@ -7,9 +7,11 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::model::{Drain, Drained};
+use meshwork_kubernetes::Watch;
+use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use crate::error::{ClusterError, has_code};
+use crate::error::ClusterError;
 use crate::flags::LeaveArgs;
 
 /// Taints that autoscalers put on nodes before deleting them.
@@ -21,14 +23,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drains the daemon if the Node is deleted or about to be.
 pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), ClusterError> {
-    let nodes: Api<Node> = Api::all(client);
+    let own = Watch::new(Api::<Node>::all(client)).object(&args.place.node);
+    let own = own.fields(&["metadata.deletionTimestamp", "spec.taints.key"]).list_once();
     // Without a response, assume that the node will return.
-    let Ok(node) = tokio::time::timeout(API_SERVER_TIMEOUT, nodes.get(&args.place.node)).await else { return Ok(()) };
-    let is_last = match node {
-        Ok(node) => is_being_deleted(&node),
-        Err(error) => has_code(&error, 404),
-    };
-    if !is_last {
+    let Ok(Ok(found)) = tokio::time::timeout(API_SERVER_TIMEOUT, own).await else { return Ok(()) };
+    if found.first().is_some_and(|node| !is_being_deleted(node)) {
         return Ok(());
     }
     let daemon = Daemon::new(&args.socket).with_timeout(DRAIN_TIMEOUT * 2);
@@ -43,10 +42,10 @@ pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), Cluste
     Ok(())
 }
 
-fn is_being_deleted(node: &Node) -> bool {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
-    node.metadata.deletion_timestamp.is_some()
-        || taints.into_iter().flatten().any(|taint| DELETION_TAINTS.contains(&taint.key.as_str()))
+fn is_being_deleted(node: &Value) -> bool {
+    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+    node["metadata"]["deletionTimestamp"].is_string()
+        || taints.any(|taint| DELETION_TAINTS.iter().any(|key| taint["key"] == *key))
 }
 
 #[cfg(test)]
@@ -57,7 +56,7 @@ mod tests {
 
     #[test]
     fn only_a_node_whose_machine_is_taken_away_hands_over() {
-        let is_last = |node| is_being_deleted(&serde_json::from_value(node).unwrap());
+        let is_last = |node| is_being_deleted(&node);
         assert!(!is_last(
             json!({ "metadata": {}, "spec": { "taints": [{ "key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule" }] } })
         ));

@@ -11,6 +11,7 @@
 //! - [`leave`]: hands over address blocks before a node is deleted
 //! - [`uninstall`]: removes the installed files
 
+mod cni;
 mod elect;
 mod error;
 mod files;

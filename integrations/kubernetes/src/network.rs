@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::cni::{self, CHAINED, Plugins};
 use crate::error::ClusterError;
 use crate::files::{PUBLIC, put};
 use crate::flags::CniDirectories;
@@ -15,18 +16,16 @@ pub(crate) const PLUGIN: &str = "mesh-cni";
 /// Runtimes load the first file in name order.
 const LIST: &str = "10-meshwork.conflist";
 
-/// Standard plugins to chain, with their capabilities: host ports and bandwidth limits.
-const CHAINED: [(&str, &str); 2] = [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
-
 /// Path of the configuration list.
 pub(crate) fn list_path(runtime: &CniDirectories) -> PathBuf {
     runtime.networks.join(LIST)
 }
 
 /// Installs the configuration list, or restores it if it was changed or removed.
-pub(crate) fn install(runtime: &CniDirectories, socket: &Path) -> Result<bool, ClusterError> {
-    let has = |plugin: &str| runtime.plugins.join(plugin).exists();
-    put(&list_path(runtime), &list(socket, has), PUBLIC)
+pub(crate) fn install(runtime: &CniDirectories, socket: &Path, plugins: &Plugins) -> Result<bool, ClusterError> {
+    let mut list = list(socket, |plugin| plugins.has(plugin));
+    plugins.set_versions(&mut list);
+    put(&list_path(runtime), format!("{list:#}\n").as_bytes(), PUBLIC)
 }
 
 /// Returns a warning if another CNI configuration takes precedence.
@@ -35,19 +34,15 @@ pub(crate) fn conflicting_config(runtime: &CniDirectories) -> Option<String> {
         fs::read_dir(&runtime.networks).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let is_list = |name: &str| [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end));
     let first = lists.filter(|name| is_list(name)).min().filter(|first| first.as_str() < LIST)?;
-    let folder = runtime.networks.display();
-    Some(format!(
-        "new pods are not on the mesh: {folder}/{first} takes precedence over {LIST}; remove that file and its network plugin"
-    ))
+    cni::conflict(&runtime.networks, &first, LIST)
 }
 
 /// Chains only installed plugins, because a missing one would fail every pod.
-fn list(socket: &Path, has: impl Fn(&str) -> bool) -> Vec<u8> {
+fn list(socket: &Path, has: impl Fn(&str) -> bool) -> Value {
     let chained = CHAINED.into_iter().filter(|(plugin, _)| has(plugin));
     let chained = chained.map(|(plugin, given)| json!({ "type": plugin, "capabilities": { given: true } }));
     let plugins: Vec<Value> = [json!({ "type": PLUGIN, "socket": socket })].into_iter().chain(chained).collect();
-    let list = json!({ "cniVersion": "1.0.0", "name": "meshwork", "plugins": plugins });
-    format!("{list:#}\n").into_bytes()
+    json!({ "name": "meshwork", "plugins": plugins })
 }
 
 #[cfg(test)]
@@ -57,7 +52,7 @@ mod tests {
     #[test]
     fn only_plugins_that_are_there_are_chained() {
         let names = |has: &dyn Fn(&str) -> bool| {
-            let list: Value = serde_json::from_slice(&list(Path::new("/run/s"), has)).unwrap();
+            let list = list(Path::new("/run/s"), has);
             let plugins = list["plugins"].as_array().unwrap().iter();
             plugins.map(|plugin| plugin["type"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
         };

@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 use crate::files::{PUBLIC, remove, replace};
-use crate::flags::NodeArgs;
+use crate::flags::{CniDirectories, NodeArgs};
+use crate::network::conflicting_config;
 use crate::prepare::{CACHED_REVISION, revision};
 
 /// Short enough that the report does not expire meanwhile.
@@ -20,7 +21,7 @@ const OUTDATED_SETTINGS: &str =
     "meshd started with cached settings, and the Secret or the Node has changed since; delete this node's meshwork pod";
 
 /// Never returns.
-pub(super) async fn report(client: Client, monitor: Monitor, place: NodeArgs, socket: PathBuf) {
+pub(super) async fn report(client: Client, monitor: Monitor, place: NodeArgs, cni: CniDirectories, socket: PathBuf) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
     let (mut outdated, mut has_reported) = (None, false);
     loop {
@@ -33,7 +34,8 @@ pub(super) async fn report(client: Client, monitor: Monitor, place: NodeArgs, so
             health.faults.push(OUTDATED_SETTINGS.to_owned());
             health.blocks_rollout = true;
         }
-        let has_faults = !health.faults.is_empty();
+        health.faults.extend(conflicting_config(&cni));
+        let has_faults = health.blocks_rollout || !health.faults.is_empty();
         let written = match (has_faults, has_reported) {
             (true, _) => replace(&path, serde_json::json!(health).to_string().as_bytes(), PUBLIC),
             (false, true) => remove(&path),

@@ -4,9 +4,11 @@
 //! side is unreachable, its last known state applies.
 //!
 //! - [`health`]: reports failing watches to the daemon
+//! - [`condition`]: maintains the Node's `NetworkUnavailable` condition
 //! - [`nodes`]: selects dial targets and peers to remove
-//! - [`report`]: publishes the Node condition and events
+//! - [`report`]: publishes the daemon's status as that condition and as events
 
+mod condition;
 mod health;
 mod nodes;
 mod report;
@@ -16,11 +18,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Node;
-use kube::api::ListParams;
 use kube::{Api, Client};
 use meshwork_api::client::{Client as Daemon, ClientError};
 use meshwork_api::model::{ConnectionState, Lease, Leases, PeerState, Peers, Removal, Removed, Status, Target};
-use meshwork_kubernetes::{Monitor, Watch, WatchEvent};
+use meshwork_kubernetes::{Demand, Monitor, ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
@@ -29,6 +30,7 @@ use tokio::time::timeout;
 
 use self::nodes::{Nodes, RemovalSchedule};
 use self::report::Reporter;
+use crate::cni::Plugins;
 use crate::error::ClusterError;
 use crate::flags::FollowArgs;
 use crate::network;
@@ -45,6 +47,10 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// In seconds. Without a witness quorum, a removal queries all peers after 2 s. A slower removal is retried.
 const REMOVAL_TIMEOUT_S: f64 = 4.0;
+
+/// How often a connected node fetches its dial targets again. Every status report of a kubelet looks like a possible address
+/// change, and a node whose address did change dials its own successors.
+const TARGET_REFRESH_INTERVAL: Duration = Duration::from_secs(900);
 
 /// The watched Nodes, available after the initial list.
 #[derive(Clone, Default)]
@@ -79,21 +85,29 @@ impl NodeCache {
 
 pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> Result<(), ClusterError> {
     let (known, nodes) = (NodeCache::default(), Api::<Node>::all(client.clone()));
-    let listener = known.clone();
+    let (listener, demand) = (known.clone(), Demand::default());
     let watch = Watch::new(nodes.clone()).fields(&["metadata.uid", "status.addresses"]).heartbeat().monitored(&monitor);
-    meshwork_supervisor::spawn("Node watch", watch.run(move |event| listener.apply(event)));
+    meshwork_supervisor::spawn("Node watch", watch.run_on_demand(demand.clone(), move |event| listener.apply(event)));
     meshwork_supervisor::spawn(
         "health report",
-        health::report(client.clone(), monitor.clone(), args.place.clone(), args.socket.clone()),
+        health::report(client.clone(), monitor.clone(), args.place.clone(), args.runtime.clone(), args.socket.clone()),
     );
     let (mut terminated, mut reporter) =
-        (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &args.place.node));
+        (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
     meshwork_supervisor::spawn(
         "export publisher",
         services::share(client, monitor, args.place.node.clone(), daemon.clone(), args.imports),
     );
-    let mut reconciler = Reconciler { daemon, args, removals: RemovalSchedule::default(), isolated_passes: 0 };
+    let mut reconciler = Reconciler {
+        daemon,
+        args,
+        removals: RemovalSchedule::default(),
+        isolated_passes: 0,
+        demand,
+        refreshed_at: Instant::now(),
+        plugins: Plugins::default(),
+    };
     loop {
         // The daemon client and file I/O block.
         let all = known.all();
@@ -117,7 +131,7 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         }
         // After a timeout, the next pass retries.
         let _ = timeout(API_SERVER_TIMEOUT, async {
-            reporter.report(status).await;
+            reporter.report(status, reconciler.plugins.warning()).await;
             reporter.report_pods(&quarantined).await;
         })
         .await;
@@ -131,8 +145,8 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
 
 /// Confirms deletions with a fresh list, because the watch may be stale and removal is permanent.
 async fn confirm_deleted(nodes: &Api<Node>, mut gone: Vec<String>) -> Vec<String> {
-    match nodes.list_metadata(&ListParams::default()).await {
-        Ok(now) => gone.retain(|uid| now.items.iter().all(|node| node.metadata.uid.as_ref() != Some(uid))),
+    match Watch::new(nodes.clone()).fields(&["metadata.uid"]).list_once().await {
+        Ok(now) => gone.retain(|uid| now.iter().all(|node| node["metadata"]["uid"] != *uid)),
         Err(error) => {
             tracing::info!(%error, "cannot confirm that Nodes were deleted; postponing peer removal");
             gone.clear();
@@ -168,12 +182,16 @@ struct Reconciler {
     removals: RemovalSchedule,
     /// Consecutive passes without a peer connection.
     isolated_passes: u32,
+    /// The Nodes whose addresses are needed.
+    demand: Demand,
+    refreshed_at: Instant,
+    plugins: Plugins,
 }
 
 impl Reconciler {
     /// Polls the daemon and applies the resulting changes.
     fn pass(&mut self, nodes: Option<&Nodes>) -> PassResult {
-        let mut status = match self.daemon.get::<Status>("/v1/status") {
+        let status = match self.daemon.get::<Status>("/v1/status") {
             Ok(status) => status,
             error => return PassResult { status: error, gone: Vec::new(), quarantined: Vec::new() },
         };
@@ -190,9 +208,9 @@ impl Reconciler {
             let leases = self.daemon.get::<Leases>("/v1/pods").map(|leases| leases.leases).unwrap_or_default();
             quarantined.extend(leases.into_iter().filter(|lease| lease.lost_to.is_some()));
         }
-        status.reasons.extend(network::conflicting_config(&self.args.runtime));
         if status.ready {
-            match network::install(&self.args.runtime, &self.args.socket) {
+            self.plugins.scan(&self.args.runtime.plugins);
+            match network::install(&self.args.runtime, &self.args.socket, &self.plugins) {
                 Ok(true) => tracing::info!("installed the CNI configuration"),
                 Ok(false) => {}
                 Err(error) => tracing::error!(%error, "failed to install the CNI configuration"),
@@ -205,11 +223,22 @@ impl Reconciler {
     fn update_targets(&mut self, nodes: &Nodes, status: &Status) {
         let is_linked = status.connections.get(&ConnectionState::Established).is_some_and(|links| *links > 0);
         self.isolated_passes = if is_linked { 0 } else { self.isolated_passes.saturating_add(1) };
+        self.request_addresses(nodes);
         let wanted = nodes.dial_targets(&self.args.place.node, self.isolated_passes, status.listen.port());
         let new = wanted.iter().map(ToString::to_string).filter(|address| !status.targets.contains(address));
         new.for_each(|address| self.post("/v1/connect", &address));
         let left = status.targets.iter().filter(|target| nodes.is_obsolete(target, &wanted));
         left.for_each(|target| self.post("/v1/forget", target));
+    }
+
+    fn request_addresses(&mut self, nodes: &Nodes) {
+        let refresh = self.isolated_passes > 0 || self.refreshed_at.elapsed() >= TARGET_REFRESH_INTERVAL;
+        if refresh {
+            self.refreshed_at = Instant::now();
+        }
+        let successors = nodes.successors(&self.args.place.node, self.isolated_passes);
+        let wanted = successors.filter(|(_, address)| refresh || address.is_none());
+        self.demand.set(wanted.map(|(name, _)| ObjectKey { namespace: None, name: name.to_owned() }).collect());
     }
 
     fn post(&self, path: &str, address: &str) {

@@ -40,9 +40,12 @@ struct NodeInfo {
 }
 
 impl Nodes {
-    /// Stores a Node. Returns whether a relevant field changed.
+    /// Stores a Node. Returns whether a relevant field changed. Without a status, its addresses are kept.
     pub(super) fn put(&mut self, node: &Node) -> bool {
         let name = node.metadata.name.clone().unwrap_or_default();
+        if node.status.is_none() && self.uid_of(&name) == node.metadata.uid.as_deref() {
+            return false;
+        }
         let addresses = node.status.as_ref().and_then(|status| status.addresses.as_ref());
         let internal = addresses.into_iter().flatten().filter(|address| address.type_ == "InternalIP");
         let addresses: Vec<IpAddr> = internal.filter_map(|address| address.address.parse().ok()).collect();
@@ -81,11 +84,22 @@ impl Nodes {
 
     /// The dial targets of a node that has had no connection for `isolated_passes` passes.
     pub(super) fn dial_targets(&self, own: &str, isolated_passes: u32, port: u16) -> Vec<SocketAddr> {
-        let behind = self.nodes.iter().filter(|(name, _)| name.as_str() > own);
-        let before = self.nodes.iter().filter(|(name, _)| name.as_str() < own);
-        let addresses = behind.chain(before).filter_map(|(_, facts)| facts.addresses.first());
-        let most = NEIGHBOURS << (isolated_passes / PASSES_PER_DOUBLING).min(16);
-        addresses.take(most).map(|address| SocketAddr::new(*address, port)).collect()
+        let addresses = self.successors(own, isolated_passes).filter_map(|(_, address)| address);
+        addresses.map(|address| SocketAddr::new(address, port)).collect()
+    }
+
+    /// The Nodes that are dial targets, or would be if they had an address.
+    pub(super) fn successors(&self, own: &str, isolated_passes: u32) -> impl Iterator<Item = (&str, Option<IpAddr>)> {
+        let behind = self.nodes.iter().filter(move |(name, _)| name.as_str() > own);
+        let before = self.nodes.iter().filter(move |(name, _)| name.as_str() < own);
+        let mut missing = NEIGHBOURS << (isolated_passes / PASSES_PER_DOUBLING).min(16);
+        behind.chain(before).map_while(move |(name, facts)| {
+            let address = facts.addresses.first().copied();
+            (missing > 0).then(|| {
+                missing -= usize::from(address.is_some());
+                (name.as_str(), address)
+            })
+        })
     }
 
     /// Whether a target is a current or former Node address that is no longer wanted. Other targets are kept.

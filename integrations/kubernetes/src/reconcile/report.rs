@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter as Author};
 use kube::{Api, Client, Resource};
 use meshwork_api::client::ClientError;
 use meshwork_api::model::{Lease, Status};
-use serde_json::{Value, json};
+use meshwork_kubernetes::Monitor;
 
+use super::condition::NodeCondition;
 use crate::error::has_code;
 
 /// Time allowed for a daemon restart before scheduling to this node is blocked.
 const UNREADY_GRACE: Duration = Duration::from_secs(30);
+
+const READY: &str = "Meshwork pod networking is ready";
 
 /// Reasons published at once. The first ones name the root cause.
 const MAX_REASONS: usize = 5;
@@ -23,11 +24,11 @@ const MAX_REASONS: usize = 5;
 /// Publishes changes to the API server. Failed updates are retried in the next pass.
 pub(super) struct Reporter {
     client: Client,
-    nodes: Api<Node>,
+    condition: NodeCondition,
     node: String,
     recorder: Recorder,
-    /// The last published readiness.
-    reported: Option<bool>,
+    /// The last published warning about the node's CNI plugins.
+    cni_warning: Option<&'static str>,
     /// When the daemon became unready.
     unready: Option<Instant>,
     reasons: BTreeSet<String>,
@@ -36,16 +37,16 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(client: Client, node: &str) -> Self {
+    pub(super) fn new(client: Client, monitor: &Monitor, node: &str) -> Self {
         let author = Author { controller: "meshwork".into(), instance: Some(node.to_owned()) };
         let recorder = Recorder::new(client.clone(), author);
         let node = node.to_owned();
         Self {
-            nodes: Api::all(client.clone()),
+            condition: NodeCondition::watch(client.clone(), monitor, &node),
             client,
             node,
             recorder,
-            reported: None,
+            cni_warning: None,
             unready: None,
             reasons: BTreeSet::new(),
             quarantined: BTreeSet::new(),
@@ -53,7 +54,7 @@ impl Reporter {
     }
 
     /// Publishes the daemon's status.
-    pub(super) async fn report(&mut self, status: Result<Status, ClientError>) {
+    pub(super) async fn report(&mut self, status: Result<Status, ClientError>, cni_warning: Option<&'static str>) {
         let (ready, reasons) = match status {
             Ok(status) => (status.ready, status.reasons),
             Err(error) => (false, vec![error.to_string()]),
@@ -65,22 +66,12 @@ impl Reporter {
         if in_grace_period {
             return;
         }
-        self.condition(ready, reasons.first().map_or("", String::as_str)).await;
-        self.report_reasons(reasons.into_iter().take(MAX_REASONS).collect()).await;
-    }
-
-    async fn condition(&mut self, ready: bool, reason: &str) {
-        if self.reported == Some(ready) {
-            return;
-        }
-        let patch = Patch::Strategic(condition(ready, reason, &Timestamp::now().to_string()));
-        match self.nodes.patch_status(&self.node, &PatchParams::default(), &patch).await {
-            Ok(_) => self.reported = Some(ready),
-            Err(error) => tracing::warn!(%error, "failed to update the Node's NetworkUnavailable condition"),
-        }
-    }
-
-    async fn report_reasons(&mut self, reasons: BTreeSet<String>) {
+        let message = match (ready, cni_warning) {
+            (true, None) => READY.to_owned(),
+            (true, Some(warning)) => format!("{READY}, but {warning}"),
+            (false, _) => reasons.first().cloned().unwrap_or_default(),
+        };
+        self.condition.reconcile(ready, &message).await;
         // Node events are looked up with the name as the UID.
         let node = ObjectReference {
             kind: Some("Node".into()),
@@ -88,10 +79,17 @@ impl Reporter {
             uid: Some(self.node.clone()),
             ..ObjectReference::default()
         };
+        let reasons: BTreeSet<String> = reasons.into_iter().take(MAX_REASONS).collect();
         for reason in reasons.difference(&self.reasons) {
             self.warn("MeshworkUnhealthy", reason.clone(), &node).await;
         }
         self.reasons = reasons;
+        if std::mem::replace(&mut self.cni_warning, cni_warning) != cni_warning
+            && let Some(warning) = cni_warning
+        {
+            tracing::warn!("{warning}");
+            self.warn("MeshworkPluginMissing", warning.to_owned(), &node).await;
+        }
     }
 
     /// Publishes an event for each quarantined pod.
@@ -108,7 +106,7 @@ impl Reporter {
     async fn report_quarantine(&self, lease: &Lease) -> bool {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &lease.pod.namespace);
         // Pod events are looked up by UID.
-        let pod = match pods.get(&lease.pod.name).await {
+        let pod = match pods.get_metadata(&lease.pod.name).await {
             Ok(pod) => pod,
             Err(error) => return has_code(&error, 404),
         };
@@ -125,16 +123,4 @@ impl Reporter {
         let published = self.recorder.publish(&event, about).await;
         published.inspect_err(|error| tracing::debug!(%error, "failed to publish an event")).is_ok()
     }
-}
-
-/// Builds the `NetworkUnavailable` condition, which blocks scheduling while true.
-fn condition(ready: bool, reason: &str, now: &str) -> Value {
-    let (status, word, message) = match ready {
-        true => ("False", "MeshworkIsReady", "Meshwork pod networking is ready"),
-        false => ("True", "MeshworkIsNotReady", reason),
-    };
-    json!({ "status": { "conditions": [{
-        "type": "NetworkUnavailable", "status": status, "reason": word, "message": message,
-        "lastHeartbeatTime": now, "lastTransitionTime": now,
-    }] } })
 }

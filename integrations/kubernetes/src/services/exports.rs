@@ -41,6 +41,8 @@ pub(super) struct Exports {
     /// The local node. Endpoints on other nodes are discarded.
     node: String,
     services: BTreeMap<ServiceKey, ServiceInfo>,
+    /// Services whose spec has not been fetched since they changed, and whether each has the annotation.
+    unfetched: BTreeMap<ServiceKey, bool>,
     exports: BTreeMap<ServiceKey, Export>,
     slices: BTreeMap<ObjectKey, Slice>,
 }
@@ -61,13 +63,40 @@ impl Exports {
             ports: spec.and_then(|spec| spec.ports.as_ref()).into_iter().flatten().filter_map(port).collect(),
         };
         let key = key_of(ObjectKey::of(service));
+        if spec.is_none() {
+            return self.put_metadata(key, facts.is_marked);
+        }
+        self.unfetched.remove(&key);
         let is_exported = facts.is_marked || self.exports.contains_key(&key);
         let before = self.services.insert(key, facts.clone());
         before.as_ref() != Some(&facts) && (is_exported || before.is_some_and(|before| before.is_marked))
     }
 
+    /// A Service that stays exported keeps its previous spec until the new one is fetched.
+    fn put_metadata(&mut self, key: ServiceKey, is_marked: bool) -> bool {
+        let has_export = self.exports.contains_key(&key);
+        let was_exported = self.services.get(&key).is_some_and(|before| before.is_marked || has_export);
+        let is_exported = is_marked || has_export;
+        match self.services.get_mut(&key) {
+            Some(service) if was_exported && is_exported => service.is_marked = is_marked,
+            _ => {
+                self.services.remove(&key);
+                self.unfetched.insert(key, is_marked);
+            }
+        }
+        was_exported || is_exported
+    }
+
+    /// The Services whose spec is needed.
+    pub(super) fn demand(&self) -> BTreeSet<ObjectKey> {
+        let marks = self.services.iter().map(|(key, service)| (key, &service.is_marked)).chain(&self.unfetched);
+        let keys = marks.filter_map(|(key, is_marked)| is_marked.then_some(key)).chain(self.exports.keys());
+        keys.map(|key| ObjectKey { namespace: Some(key.namespace.clone()), name: key.name.clone() }).collect()
+    }
+
     pub(super) fn remove_service(&mut self, key: ObjectKey) -> bool {
         let key = key_of(key);
+        self.unfetched.remove(&key);
         self.services.remove(&key).is_some_and(|gone| gone.is_marked) || self.exports.contains_key(&key)
     }
 
@@ -100,7 +129,8 @@ impl Exports {
 
     /// Every ServiceExport with its Service, if there is one.
     pub(super) fn all(&self) -> impl Iterator<Item = (&ServiceKey, &Export, Option<&ServiceInfo>)> {
-        self.exports.iter().map(|(key, export)| (key, export, self.services.get(key)))
+        let settled = self.exports.iter().filter(|(key, _)| !self.unfetched.contains_key(key));
+        settled.map(|(key, export)| (key, export, self.services.get(key)))
     }
 
     /// The exported Services, with their export times.
@@ -214,6 +244,20 @@ mod tests {
         assert_eq!(record.ports.iter().map(|port| (port.protocol, port.port)).collect::<Vec<_>>(), [(6, 80), (17, 53)]);
         let addresses = ["10.32.0.1", "fd00::1"].map(|address| address.parse().unwrap()).to_vec();
         assert_eq!(record.endpoints, [ServiceEndpoint { addresses, hostname: String::new(), ports: vec![8080, 0] }]);
+    }
+
+    #[test]
+    fn a_changed_service_stays_exported_but_a_new_export_waits_for_its_spec() {
+        let mut exports = Exports::of_node("n1");
+        let changed = |marked: &str| service("web", json!({ ANNOTATION: marked }), Value::Null);
+        for (event, fetched, offered) in
+            [(changed("true"), 1, 0), (web(), 1, 1), (changed("true"), 1, 1), (changed("false"), 0, 0)]
+        {
+            assert!(exports.put_service(&event));
+            assert_eq!((exports.demand().len(), exports.offer(true).len()), (fetched, offered));
+        }
+        exports.put_export(&export("web"));
+        assert_eq!((exports.demand().len(), exports.all().count()), (1, 0), "the Service is not reported as missing");
     }
 
     #[test]

@@ -1,90 +1,122 @@
 //! Applies the objects from [`imports`] and deletes obsolete ones. Runs on the leader; concurrent leaders write identical objects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
+use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
+use kube::{Api, Client};
 use meshwork_api::service::Services;
+use meshwork_kubernetes::{ObjectKey, Watch, WatchEvent};
+use serde_json::Value;
+use tokio::task::JoinHandle;
 
 use super::imports::{self, IMPORT, MANAGED_BY, Name, Object, SLICE};
 use super::leader::FIELD_MANAGER;
-use super::{discovery_backoff, jitter, kind};
+use super::{WatchCache, kind};
 use crate::error::has_code;
 
-/// Interval for relisting, to notice external changes and new namespaces.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const NAMESPACE: &str = "Namespace";
 
 /// Minimum daemon uptime before deleting objects. A new daemon has not received all Services yet.
 const SETTLED_S: f64 = 30.0;
 
-/// Reconciles ServiceImports and their EndpointSlices.
+/// The watched Namespaces and managed objects.
+#[derive(Default)]
+struct Observed {
+    namespaces: BTreeSet<String>,
+    /// What this process last wrote to each managed object, if anything.
+    present: BTreeMap<Name, Option<Object>>,
+    /// The kinds whose initial list is complete.
+    listed: BTreeSet<&'static str>,
+    /// Counts the lists of ServiceImports. With each, the API may have appeared or changed its version.
+    import_lists: u64,
+}
+
+impl Observed {
+    fn apply(&mut self, kind: &'static str, event: WatchEvent<Value>) {
+        let name = |key: ObjectKey| Name { kind, namespace: key.namespace.unwrap_or_default(), name: key.name };
+        match (kind, event) {
+            (NAMESPACE, WatchEvent::Put(object)) => _ = self.namespaces.insert(ObjectKey::of_json(&object).name),
+            (NAMESPACE, WatchEvent::Gone(key)) => _ = self.namespaces.remove(&key.name),
+            (_, WatchEvent::Put(object)) => _ = self.present.entry(name(ObjectKey::of_json(&object))).or_default(),
+            (_, WatchEvent::Gone(key)) => _ = self.present.remove(&name(key)),
+            (_, WatchEvent::Listed) => {
+                self.listed.insert(kind);
+                self.import_lists += u64::from(kind == IMPORT);
+            }
+        }
+    }
+}
+
+/// Reconciles ServiceImports and their EndpointSlices. Dropping it stops its watches.
 pub(super) struct Importer {
     client: Client,
-    last_poll: Option<Instant>,
-    /// Delay until the next relist.
-    delay: Duration,
-    /// Consecutive polls that found no ServiceImport API.
-    misses: u32,
     /// The ServiceImport resource, if served.
     kind: Option<ApiResource>,
-    namespaces: BTreeSet<String>,
-    /// The managed objects; `None` if their content is unknown.
-    present: BTreeMap<Name, Option<Object>>,
+    /// [`Observed::import_lists`] when `kind` was discovered.
+    discovered_at: u64,
+    observed: Arc<Mutex<Observed>>,
+    watches: [JoinHandle<()>; 3],
+}
+
+impl Drop for Importer {
+    fn drop(&mut self) {
+        self.watches.iter().for_each(JoinHandle::abort);
+    }
 }
 
 impl Importer {
-    pub(super) fn new(client: Client) -> Self {
-        let (namespaces, present) = (BTreeSet::new(), BTreeMap::new());
-        Self { client, last_poll: None, delay: POLL_INTERVAL, misses: 0, kind: None, namespaces, present }
+    pub(super) fn start(client: &Client, cache: &WatchCache) -> Self {
+        let (observed, ours) = (Arc::<Mutex<Observed>>::default(), format!("{}={}", MANAGED_BY.0, MANAGED_BY.1));
+        let watches = [
+            (NAMESPACE, Watch::new(Api::<Namespace>::all(client.clone()))),
+            (IMPORT, cache.watch_optional(client, IMPORT).labels(&ours)),
+            (SLICE, Watch::new(Api::<DynamicObject>::all_with(client.clone(), &slice())).labels(&ours)),
+        ];
+        let watches = watches.map(|(kind, watch)| {
+            let observed = Arc::clone(&observed);
+            let listener = move |event| {
+                observed.lock().unwrap_or_else(PoisonError::into_inner).apply(kind, event);
+                ControlFlow::Continue(())
+            };
+            meshwork_supervisor::spawn("import watch", watch.fields(&[]).monitored(&cache.monitor).run(listener))
+        });
+        Self { client: client.clone(), kind: None, discovered_at: 0, observed, watches }
+    }
+
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs one pass. `uptime_s` is the daemon's uptime.
     pub(super) async fn reconcile(&mut self, shared: &Services, uptime_s: f64) -> kube::Result<()> {
-        if self.last_poll.is_none_or(|last_poll| last_poll.elapsed() >= self.delay) {
-            self.poll().await?;
-            self.last_poll = Some(Instant::now());
-            self.misses = if self.kind.is_some() { 0 } else { self.misses.saturating_add(1) };
-            self.delay = if self.kind.is_some() { POLL_INTERVAL } else { discovery_backoff(self.misses, jitter()) };
+        if self.observed().listed.len() < self.watches.len() {
+            return Ok(());
         }
-        let Some(kind) = self.kind.clone() else { return Ok(()) };
-        let here = shared.services.iter().filter(|service| self.namespaces.contains(&service.namespace));
+        let lists = self.observed().import_lists;
+        if self.discovered_at != lists {
+            (self.kind, self.discovered_at) = (kind(&self.client, IMPORT).await?, lists);
+        }
+        let Some(kind) = &self.kind else { return Ok(()) };
+        let here = shared.services.iter().filter(|service| self.observed().namespaces.contains(&service.namespace));
         let wanted: BTreeMap<Name, Object> = here.flat_map(|one| imports::of(one, &kind.api_version)).collect();
         for (name, object) in &wanted {
-            if self.present.get(name).and_then(Option::as_ref) != Some(object) {
+            if self.observed().present.entry(name.clone()).or_default().as_ref() != Some(object) {
                 self.write(name, object).await?;
-                self.present.insert(name.clone(), Some(object.clone()));
+                // If the object was deleted meanwhile, the next pass writes it again.
+                self.observed().present.entry(name.clone()).and_modify(|known| *known = Some(object.clone()));
             }
         }
-        let gone: Vec<Name> = self.present.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
+        let gone: Vec<Name> =
+            self.observed().present.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
         for name in gone.into_iter().filter(|_| uptime_s >= SETTLED_S) {
             match self.api(&name).delete(&name.name, &DeleteParams::default()).await {
                 Err(error) if !has_code(&error, 404) => return Err(error),
-                _ => drop(self.present.remove(&name)),
+                _ => drop(self.observed().present.remove(&name)),
             }
         }
-        Ok(())
-    }
-
-    /// Lists the namespaces and managed objects.
-    async fn poll(&mut self) -> kube::Result<()> {
-        self.kind = kind(&self.client, IMPORT).await?;
-        let Some(import) = self.kind.clone() else { return Ok(()) };
-        let namespaces = Api::<Namespace>::all(self.client.clone()).list_metadata(&ListParams::default()).await?;
-        self.namespaces = namespaces.items.iter().map(ResourceExt::name_any).collect();
-        let ours = ListParams::default().labels(&format!("{}={}", MANAGED_BY.0, MANAGED_BY.1));
-        let mut present = BTreeMap::new();
-        for (kind, resource) in [(IMPORT, import), (SLICE, slice())] {
-            let listed = Api::<DynamicObject>::all_with(self.client.clone(), &resource).list_metadata(&ours).await?;
-            for object in listed.items {
-                let namespace = object.namespace().unwrap_or_default();
-                let name = Name { kind, namespace, name: object.name_any() };
-                let known = self.present.remove(&name).flatten();
-                present.insert(name, known);
-            }
-        }
-        self.present = present;
         Ok(())
     }
 

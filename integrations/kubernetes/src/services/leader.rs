@@ -28,11 +28,11 @@ pub(super) const FIELD_MANAGER: &str = "meshwork";
 
 /// Runs the tasks whenever this node is the leader. Never returns.
 pub(super) async fn run(client: Client, daemon: Daemon, cache: Arc<WatchCache>, imports: bool) {
-    let (mut meshd, mut importer) = (DaemonClient::new(daemon), imports.then(|| Importer::new(client.clone())));
+    let (mut meshd, mut importer) = (DaemonClient::new(daemon), None);
     loop {
         let has_exports = cache.facts().exports.all().next().is_some();
-        if has_exports || importer.is_some() {
-            let poll = poll(&client, &mut meshd, &cache, importer.as_mut());
+        if has_exports || imports {
+            let poll = poll(&client, &mut meshd, &cache, imports.then_some(&mut importer));
             // The next pass retries after an error or timeout.
             if let Ok(Err(error)) = tokio::time::timeout(API_SERVER_TIMEOUT, poll).await {
                 tracing::debug!(error, "failed to update ServiceExports or ServiceImports; retrying");
@@ -46,15 +46,17 @@ async fn poll(
     client: &Client,
     meshd: &mut DaemonClient,
     cache: &WatchCache,
-    importer: Option<&mut Importer>,
+    importer: Option<&mut Option<Importer>>,
 ) -> Result<(), String> {
     if !meshd.is_leader().await.map_err(|error| error.to_string())? {
+        // This stops its watches.
+        drop(importer.and_then(Option::take));
         return Ok(());
     }
     let asked = meshd.call(|daemon| Ok((daemon.get::<Services>("/v1/services")?, daemon.get::<Status>("/v1/status")?)));
     let (shared, status) = asked.await.map_err(|error| error.to_string())?;
     update_conditions(client, cache, &shared).await.map_err(|error| error.to_string())?;
-    match importer {
+    match importer.map(|running| running.get_or_insert_with(|| Importer::start(client, cache))) {
         Some(importer) => importer.reconcile(&shared, status.uptime_s).await.map_err(|error| error.to_string()),
         None => Ok(()),
     }

@@ -4,7 +4,7 @@
 //! publishes its own endpoints, so they disappear with it. The reachable node with the lowest peer id is the leader for
 //! cluster-wide work. Each node determines that locally; concurrent leaders write identical data.
 //!
-//! Endpoints are watched only for exported Services. Nothing is published before the initial lists, and the last known state
+//! Specs and endpoints are tracked only for exported Services. Nothing is published before the initial lists, and the last known state
 //! applies during an API server outage.
 //!
 //! - [`exports`], [`slices`]: derive records from Kubernetes objects
@@ -30,7 +30,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
-use meshwork_kubernetes::{Definitions, Monitor, Watch, WatchEvent};
+use meshwork_kubernetes::{Definitions, Demand, ENDPOINT_SLICE_FIELDS, Monitor, Watch, WatchEvent};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -42,12 +42,6 @@ use crate::error::has_code;
 /// The Multi-Cluster Services API group and its equivalent versions, in order of preference.
 const GROUP: &str = "multicluster.x-k8s.io";
 const VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
-
-/// Initial discovery interval. The API may be installed at any time.
-const MIN_DISCOVERY_BACKOFF: Duration = Duration::from_secs(10);
-
-/// Maximum discovery interval. Most clusters never install the API, and every node polls.
-const MAX_DISCOVERY_BACKOFF: Duration = Duration::from_secs(300);
 
 /// Delay for batching related changes.
 const DEBOUNCE: Duration = Duration::from_millis(50);
@@ -63,22 +57,13 @@ const SERVICE_FIELDS: &[&str] = &[
     "spec.ports",
 ];
 const EXPORT_FIELDS: &[&str] = &["metadata.creationTimestamp", "status.conditions"];
-const SLICE_FIELDS: &[&str] = &[
-    "metadata.labels",
-    "addressType",
-    "endpoints.addresses",
-    "endpoints.conditions.ready",
-    "endpoints.hostname",
-    "endpoints.nodeName",
-    "endpoints.targetRef.uid",
-    "ports",
-];
 
 /// The state shared by the watches.
 struct WatchCache {
     facts: Mutex<WatchState>,
     changed: Notify,
     monitor: Monitor,
+    definitions: Definitions,
 }
 
 struct WatchState {
@@ -98,6 +83,13 @@ impl WatchState {
 }
 
 impl WatchCache {
+    /// Watches a kind of the Multi-Cluster Services API, which may be installed at any time.
+    fn watch_optional(&self, client: &Client, kind: &str) -> Watch {
+        let [preferred, older] =
+            VERSIONS.map(|version| Api::<DynamicObject>::all_with(client.clone(), &resource(version, kind)));
+        Watch::new(preferred).or_version(&older).optional(&self.definitions).monitored(&self.monitor)
+    }
+
     fn facts(&self) -> MutexGuard<'_, WatchState> {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -116,17 +108,26 @@ impl WatchCache {
 pub(crate) async fn share(client: Client, monitor: Monitor, node: String, daemon: Daemon, imports: bool) {
     let facts =
         WatchState { exports: Exports::of_node(&node), has_services: false, has_exports: false, has_slices: false };
-    let cache = Arc::new(WatchCache { facts: Mutex::new(facts), changed: Notify::new(), monitor });
+    let cache = Arc::new(WatchCache {
+        facts: Mutex::new(facts),
+        changed: Notify::new(),
+        monitor,
+        definitions: Definitions::default(),
+    });
+    let demand = Demand::default();
     let (listener, services) = (Arc::clone(&cache), Api::<Service>::all(client.clone()));
     meshwork_supervisor::spawn(
         "Service watch",
-        Watch::new(services).fields(SERVICE_FIELDS).monitored(&cache.monitor).run(move |event| {
-            listener.update(|facts| match event {
-                WatchEvent::Put(service) => facts.exports.put_service(&service),
-                WatchEvent::Gone(key) => facts.exports.remove_service(key),
-                WatchEvent::Listed => !std::mem::replace(&mut facts.has_services, true),
-            })
-        }),
+        Watch::new(services).fields(SERVICE_FIELDS).monitored(&cache.monitor).run_on_demand(
+            demand.clone(),
+            move |event| {
+                listener.update(|facts| match event {
+                    WatchEvent::Put(service) => facts.exports.put_service(&service),
+                    WatchEvent::Gone(key) => facts.exports.remove_service(key),
+                    WatchEvent::Listed => !std::mem::replace(&mut facts.has_services, true),
+                })
+            },
+        ),
     );
     meshwork_supervisor::spawn("ServiceExport watch", watch_exports(client.clone(), Arc::clone(&cache)));
     meshwork_supervisor::spawn(
@@ -135,6 +136,7 @@ pub(crate) async fn share(client: Client, monitor: Monitor, node: String, daemon
     );
     let (mut watch, mut publisher) = (SliceWatch::default(), ExportPublisher::new(daemon));
     loop {
+        demand.set(cache.facts().exports.demand());
         watch.reconcile(&client, &cache);
         publisher.publish(&cache).await;
         tokio::select! {
@@ -144,57 +146,29 @@ pub(crate) async fn share(client: Client, monitor: Monitor, node: String, daemon
     }
 }
 
-/// Waits for the ServiceExport API, then watches it.
 async fn watch_exports(client: Client, cache: Arc<WatchCache>) {
-    let listed = |facts: &mut WatchState| !std::mem::replace(&mut facts.has_exports, true);
-    let mut misses = 0;
-    loop {
-        match kind(&client, "ServiceExport").await {
-            Ok(Some(kind)) => {
-                let (listener, exports) = (Arc::clone(&cache), Api::<DynamicObject>::all_with(client.clone(), &kind));
-                let watch = Watch::new(exports)
-                    .fields(EXPORT_FIELDS)
-                    .optional(&Definitions::default())
-                    .monitored(&cache.monitor);
-                return watch
-                    .run(move |event| {
-                        listener.update(|facts| match event {
-                            WatchEvent::Put(export) => facts.exports.put_export(&export),
-                            WatchEvent::Gone(key) => facts.exports.remove_export(key),
-                            WatchEvent::Listed => listed(facts),
-                        })
-                    })
-                    .await;
-            }
-            Ok(None) => {
-                _ = cache.update(listed);
-                misses += 1;
-            }
-            Err(error) => tracing::debug!(%error, "ServiceExport API discovery failed; retrying"),
-        }
-        tokio::time::sleep(discovery_backoff(misses, jitter())).await;
-    }
+    let exports = cache.watch_optional(&client, "ServiceExport").fields(EXPORT_FIELDS).run(|event| {
+        cache.update(|facts| match event {
+            WatchEvent::Put(export) => facts.exports.put_export(&export),
+            WatchEvent::Gone(key) => facts.exports.remove_export(key),
+            WatchEvent::Listed => !std::mem::replace(&mut facts.has_exports, true),
+        })
+    });
+    tokio::join!(exports, cache.definitions.maintain(client, &cache.monitor, |name| name.ends_with(GROUP)));
 }
 
-/// Exponential backoff for API discovery. Jitter subtracts up to 25% to desynchronize nodes.
-fn discovery_backoff(misses: u32, jitter: u8) -> Duration {
-    let doubled = 2_u32.saturating_pow(misses.saturating_sub(1));
-    let delay = MIN_DISCOVERY_BACKOFF.saturating_mul(doubled).min(MAX_DISCOVERY_BACKOFF);
-    delay - delay / 4 * u32::from(jitter) / u32::from(u8::MAX)
-}
-
-/// A random byte. Falling back to a constant is harmless.
-fn jitter() -> u8 {
-    let mut number = [0];
-    _ = aws_lc_rs::rand::fill(&mut number);
-    number[0]
+fn resource(version: &str, kind: &str) -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, version, kind))
 }
 
 /// Discovers a Multi-Cluster Services kind; `None` if it is not served.
 async fn kind(client: &Client, kind: &str) -> kube::Result<Option<ApiResource>> {
     for version in VERSIONS {
         match client.list_api_group_resources(&format!("{GROUP}/{version}")).await {
-            Ok(_) => return Ok(Some(ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, version, kind)))),
+            Ok(served) if served.resources.iter().any(|one| one.kind == kind) => {
+                return Ok(Some(resource(version, kind)));
+            }
+            Ok(_) => {}
             Err(error) if has_code(&error, 404) => {}
             Err(error) => return Err(error),
         }
@@ -235,8 +209,9 @@ impl SliceWatch {
 }
 
 async fn watch_slices(client: Client, selector: String, cache: Arc<WatchCache>) {
+    let fields = [ENDPOINT_SLICE_FIELDS, &["endpoints.nodeName", "endpoints.targetRef.uid"]].concat();
     let watch =
-        Watch::new(Api::<EndpointSlice>::all(client)).fields(SLICE_FIELDS).labels(&selector).monitored(&cache.monitor);
+        Watch::new(Api::<EndpointSlice>::all(client)).fields(&fields).labels(&selector).monitored(&cache.monitor);
     watch
         .run(move |event| {
             cache.update(|facts| match event {
@@ -246,16 +221,4 @@ async fn watch_slices(client: Client, selector: String, cache: Arc<WatchCache>) 
             })
         })
         .await;
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_missing_api_is_polled_with_backoff() {
-        let rests = [0, 1, 2, 5, 6, u32::MAX].map(|misses| discovery_backoff(misses, 0).as_secs());
-        assert_eq!(rests, [10, 10, 20, 160, 300, 300]);
-        assert_eq!(discovery_backoff(6, u8::MAX).as_secs(), 225);
-    }
 }

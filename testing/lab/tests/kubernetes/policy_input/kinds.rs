@@ -46,6 +46,7 @@ fn all_policy_kinds_are_enforced_and_survive_a_reboot_during_an_outage() {
     drop(controller);
 
     let [controller, sidecar] = outage::a_failing_watch_stops_a_rollout(&node);
+    super::sidecar::maintains_the_node(&node);
     install_definitions(api);
     api.apply(&policy("BaselineAdminNetworkPolicy", "Deny")).unwrap();
     node.wait_for_policies(1, &[]);

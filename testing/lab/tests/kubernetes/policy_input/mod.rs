@@ -4,6 +4,7 @@ mod differential;
 mod kinds;
 mod node;
 mod outage;
+mod sidecar;
 
 use std::process::Output;
 

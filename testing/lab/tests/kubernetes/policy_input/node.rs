@@ -81,6 +81,15 @@ impl<'a> Node<'a> {
         self.host.start_policy_controller(&[&self.path_flag("kubeconfig", "npc.config")]).unwrap()
     }
 
+    /// Starts the controller in a mount namespace where the state directory is read-only.
+    pub(super) fn start_read_only_controller(&self) -> Running {
+        let script = r#"mount --bind -o ro "$0" "$0" && exec "$@" --state-dir "$0""#;
+        let paths = [self.host.state(), Binaries::find().unwrap().mesh_npc].map(|path| path.display().to_string());
+        let flags = [self.path_flag("kubeconfig", "npc.config"), self.path_flag("socket", "meshd.sock")];
+        let line = ["unshare", "--mount", "sh", "-c", script].map(str::to_owned).into_iter().chain(paths).chain(flags);
+        self.host.namespace().spawn(line, &self.host.directory().join("mesh-npc.log")).unwrap()
+    }
+
     fn mesh_cluster(&self, subcommand: &str, paths: &[(&str, &str)]) -> Vec<String> {
         let program = Binaries::find().unwrap().mesh_cluster.display().to_string();
         let start = [program, self.path_flag("kubeconfig", "node.config"), subcommand.into(), "--node=h1".into()];

@@ -16,7 +16,7 @@ const SIDECAR: &str = "mesh-cluster:";
 const CACHES: [&str; 2] = ["dns-cache", "policy-cache"];
 
 #[track_caller]
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub(super) fn wait_until(what: &str, condition: impl Fn() -> bool) {
     eventually(TIMEOUT, what, || Ok(if condition() { Progress::Done(()) } else { Progress::Missing(what.to_owned()) }))
         .unwrap();
 }
@@ -27,6 +27,19 @@ pub(super) fn a_failing_watch_stops_a_rollout(node: &Node<'_>) -> [Running; 2] {
     let mut web = service("web", "10.96.0.11");
     web["status"] = json!({ "conditions": [{ "type": "Odd", "status": "True", "reason": "Odd", "message": "" }] });
     node.api.apply(&web).unwrap();
+    // It also accepts times that the typed client cannot represent.
+    for (kind, metadata) in [
+        ("Namespace", json!({ "name": "lab" })),
+        ("Node", json!({ "name": "h1" })),
+        ("Pod", json!({ "name": "client", "namespace": "lab" })),
+    ] {
+        let odd = json!({ "type": "Odd", "status": "True", "lastTransitionTime": "9999-12-31T23:59:59Z" });
+        node.api
+            .patch_status(
+                &json!({ "apiVersion": "v1", "kind": kind, "metadata": metadata, "status": { "conditions": [odd] } }),
+            )
+            .unwrap();
+    }
     node.install(&[
         ("services], verbs: [list, watch]", "services], verbs: [list]"),
         ("pods], verbs: [list, watch]", "pods], verbs: [list]"),
@@ -82,12 +95,22 @@ pub(super) fn a_node_reboots_during_an_outage(lab: &Lab, node: &Node<'_>, runnin
 
     snapshots.iter().zip(intact).for_each(|(file, text)| fs::write(file, text).unwrap());
     node.start_daemon();
-    let running = [node.start_controller(), node.start_sidecar()];
+    let controller = node.start_controller();
     node.wait_for_status(&[DNS, POLICY], "cached data");
     assert!(node.resolve("old").contains("10.96.0.12"));
     let [client, server] = node.attach();
     client.assert_access(&server, true);
     server.assert_access(&client, false);
+
+    // A read-only cache may have missed changes, so it must not replace the installed rules.
+    drop(controller);
+    let controller = node.start_read_only_controller();
+    node.wait_for_status(&[POLICY], "older than the installed state");
+    client.assert_access(&server, true);
+    server.assert_access(&client, false);
+    drop(controller);
+    let running = [node.start_controller(), node.start_sidecar()];
+    node.wait_for_status(&[POLICY], "cached data");
 
     [&allow, &old, &definition("baselineadmin")].into_iter().for_each(|object| api.delete(object));
     deny_server_with_v1beta1(node);

@@ -1,0 +1,7 @@
+//! Other CNI software on the node: the [`plugins`] that are chained, and configurations that take [`precedence`].
+
+mod plugins;
+mod precedence;
+
+pub(crate) use plugins::{CHAINED, Plugins};
+pub(crate) use precedence::conflict;

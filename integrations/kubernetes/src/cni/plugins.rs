@@ -1,0 +1,128 @@
+//! Finds the standard plugins to chain, and the CNI versions that they support.
+//!
+//! A runtime picks the highest of `cniVersions` that it knows, without asking the plugins. Offering a version that one of them
+//! lacks would therefore fail every pod.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tokio::io::AsyncReadExt;
+use tokio::process::Command;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+/// Standard plugins to chain, with their capabilities: host ports and bandwidth limits.
+pub(crate) const CHAINED: [(&str, &str); 2] = [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
+
+/// The versions of `mesh-cni`, in ascending order. 1.1.0 adds STATUS and GC.
+const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// The highest version for runtimes that ignore `cniVersions`. It is also assumed for a plugin that cannot be queried.
+const BASELINE: &str = "1.0.0";
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: u64 = 4096;
+
+const NO_PORTMAP: &str = "hostPort has no effect because the CNI plugin portmap is missing; copy it into the node's CNI \
+    plugin directory and recreate the pods that use hostPort";
+
+/// The installed plugins by name; `None` before the first scan.
+#[derive(Default)]
+pub(crate) struct Plugins(Option<BTreeMap<&'static str, Plugin>>);
+
+struct Plugin {
+    /// Inode, size and change time, to notice a replacement.
+    file: (u64, u64, i64),
+    versions: Vec<String>,
+    /// When the query failed, as it can on a busy node.
+    failed_at: Option<Instant>,
+}
+
+impl Plugins {
+    /// Queries the plugins that are new or changed. Call it on a blocking thread of the runtime.
+    pub(crate) fn scan(&mut self, directory: &Path) {
+        let mut before = self.0.take().unwrap_or_default();
+        let find = |(name, _)| {
+            let path = directory.join(name);
+            let metadata = path.metadata().ok().filter(|file| file.is_file() && file.mode() & 0o111 != 0)?;
+            let file = (metadata.ino(), metadata.size(), metadata.ctime());
+            let known = before.remove(name).filter(|plugin| plugin.file == file);
+            let is_retry = known.is_some();
+            if let Some(known) = known.filter(|plugin| plugin.failed_at.is_none_or(|at| at.elapsed() < RETRY_INTERVAL))
+            {
+                return Some((name, known));
+            }
+            let versions = Handle::current().block_on(query(&path));
+            if let Err(error) = &versions
+                && !is_retry
+            {
+                tracing::warn!(%error, plugin = name, "cannot query the plugin's CNI versions; assuming {BASELINE} and retrying");
+            }
+            let failed_at = versions.is_err().then(Instant::now);
+            Some((name, Plugin { file, failed_at, versions: versions.unwrap_or_else(|_| vec![BASELINE.to_owned()]) }))
+        };
+        self.0 = Some(CHAINED.into_iter().filter_map(find).collect());
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.as_ref().is_some_and(|plugins| plugins.contains_key(name))
+    }
+
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        (self.0.is_some() && !self.has("portmap")).then_some(NO_PORTMAP)
+    }
+
+    /// Writes the versions that all plugins support into a configuration list.
+    pub(crate) fn set_versions(&self, list: &mut Value) {
+        let mut common = VERSIONS.to_vec();
+        for (_, plugin) in self.0.iter().flatten() {
+            common.retain(|version| plugin.versions.iter().any(|supported| supported == version));
+        }
+        list["cniVersion"] = common.iter().copied().rfind(|version| *version <= BASELINE).unwrap_or(BASELINE).into();
+        list["cniVersions"] = common.into();
+    }
+}
+
+/// Runs the VERSION operation.
+async fn query(plugin: &Path) -> std::io::Result<Vec<String>> {
+    let mut command = Command::new(plugin);
+    command.env_clear().env("CNI_COMMAND", "VERSION").stdin(Stdio::null()).stdout(Stdio::piped());
+    let (mut child, mut response) = (command.kill_on_drop(true).spawn()?, Vec::new());
+    let mut output = child.stdout.take().expect("it is piped").take(MAX_RESPONSE_BYTES);
+    timeout(QUERY_TIMEOUT, output.read_to_end(&mut response)).await??;
+    let response: Value = serde_json::from_slice(&response)?;
+    Ok(serde_json::from_value(response["supportedVersions"].clone())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::files::{PROGRAM, put};
+
+    #[test]
+    fn only_versions_that_every_plugin_supports_are_offered() {
+        let (directory, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+        let (_context, mut plugins) = (runtime.enter(), Plugins::default());
+        for (name, supported, fallback, offered) in [
+            ("bandwidth", json!(["0.4.0", "1.0.0", "1.1.0", "2.0.0"]), "1.0.0", json!(["0.4.0", "1.0.0", "1.1.0"])),
+            ("portmap", json!(["0.4.0", "1.0.0"]), "1.0.0", json!(["0.4.0", "1.0.0"])),
+            ("portmap", json!(["0.3.1", "0.4.0"]), "0.4.0", json!(["0.4.0"])),
+            ("portmap", json!("invalid"), "1.0.0", json!(["1.0.0"])),
+        ] {
+            let script = format!("#!/bin/sh\necho '{}'", json!({ "supportedVersions": supported }));
+            put(&directory.path().join(name), script.as_bytes(), PROGRAM).unwrap();
+            plugins.scan(directory.path());
+            let mut list = json!({});
+            plugins.set_versions(&mut list);
+            assert_eq!(list, json!({ "cniVersion": fallback, "cniVersions": offered }));
+            assert_eq!(plugins.warning().is_none(), name == "portmap");
+        }
+    }
+}
