@@ -40,6 +40,28 @@ image: build
 deb: build
 	scripts/deb $(BIN) $(TARGET)/meshwork.deb
 
+# Builds all artifacts for IMAGE=REGISTRY/REPOSITORY[:TAG]; see docs/development/releasing.md.
+.PHONY: release push test-release
+DIST = $(TARGET)/dist
+PROFILE = release
+release:
+	@scripts/setup build release
+	scripts/release build --image "$$IMAGE" --output "$(DIST)" --profile "$(PROFILE)" --architectures "$(ARCHITECTURES)" \
+		--binaries $(BINARIES)
+
+# Uploads the image that `make release` built.
+push:
+	@scripts/setup release
+	scripts/release push --image "$$IMAGE" --output "$(DIST)"
+
+# Builds a release from debug binaries, pushes it to a registry on loopback and runs what it pulls. Not part of CI.
+TEST_IMAGE := 127.0.0.1:5000/test/meshwork:1.10
+test-release:
+	@scripts/setup registry
+	COMPRESSION=none $(MAKE) release IMAGE=$(TEST_IMAGE) DIST=$(TARGET)/test-dist PROFILE=dev \
+		ARCHITECTURES="$(or $(ARCHITECTURES),$(shell dpkg --print-architecture))"
+	$(ROOT) unshare --net scripts/test-release $(TARGET)/test-dist $(TEST_IMAGE)
+
 # Runs a small mesh in network namespaces.
 demo:
 	@scripts/setup demo
@@ -149,6 +171,14 @@ bench-micro:
 bench-names: build
 	@scripts/setup names
 	MESHWORK_BIN=$(BIN) $(TEST_RUNNER) cargo bench --locked -p meshwork-lab --bench names
+
+# Compares a node's API server traffic and memory with the last release, at 1,000 Nodes and 30,000 Pods. Both are debug builds.
+.PHONY: bench-watches
+bench-watches:
+	@scripts/setup build apiserver
+	scripts/build dev $(TEST_BIN)
+	earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries)) && export MESHWORK_EARLIER="$$earlier" && \
+		MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo test --locked -p meshwork-lab --bench watches
 
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build
