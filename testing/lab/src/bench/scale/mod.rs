@@ -144,7 +144,7 @@ fn figures(lab: &Lab, hosts: u16, options: &Options) -> Result<(f64, bool)> {
         return Ok((seconds, met));
     }
     match options.settle {
-        Some(seconds) => thread::sleep(Duration::from_secs(seconds.into())),
+        Some(seconds) => pause(Duration::from_secs(seconds.into()))?,
         None => say!("stable after another {:.0} s", settling(members)?.as_secs_f64()),
     }
     say!("  {}", links(members)?);
@@ -185,8 +185,7 @@ fn settling(hosts: &[Host]) -> Result<Duration> {
 
 fn idling(hosts: &[Host]) -> Result<bool> {
     let before = samples(hosts)?;
-    thread::sleep(IDLE);
-    interrupt::check()?;
+    pause(IDLE)?;
     let after = samples(hosts)?;
     let spent: Vec<Sample> = after.iter().zip(&before).map(|(after, before)| after.since(before)).collect();
     let percent = |sample: &Sample| 100.0 * sample.cpu_s / IDLE.as_secs_f64();
@@ -258,6 +257,16 @@ fn wait_until_it_sees(host: &Host, others: usize) -> Result<()> {
         }
     })
     .map_err(|error| with_log(error, host))
+}
+
+/// Sleeps unless interrupted.
+fn pause(duration: Duration) -> Result<()> {
+    let end = Instant::now() + duration;
+    while let Some(remaining) = end.checked_duration_since(Instant::now()) {
+        thread::sleep(remaining.min(POLL_INTERVAL));
+        interrupt::check()?;
+    }
+    Ok(())
 }
 
 fn later(missing: &str) -> Result<Progress<()>> {
