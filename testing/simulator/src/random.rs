@@ -72,3 +72,9 @@ const FULL: u64 = 2000;
 pub fn schedules(full: u64) -> u64 {
     number("MESHWORK_SCHEDULES").unwrap_or(FULL / 10).saturating_mul(full).div_ceil(FULL)
 }
+
+/// Selects a test's size: `full` if `MESHWORK_SCHEDULES` asks for a full run, and otherwise `short`.
+#[must_use]
+pub fn sized<T>(short: T, full: T) -> T {
+    if schedules(FULL) >= FULL { full } else { short }
+}

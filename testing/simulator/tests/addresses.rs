@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use meshwork_simulator::World;
+use meshwork_simulator::random::sized;
 use meshwork_simulator::world::Wiring;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -44,11 +45,12 @@ fn a_partitioned_mesh_leases_without_duplicates() {
 /// Measures protocol time only. `meshlab join` includes CPU contention.
 #[test]
 fn a_new_node_in_a_crowded_range_gets_a_lease_within_a_second() {
-    let (count, last) = (101, 100);
+    let (last, prefix) = sized((25, 23), (100, 21));
+    let count = last + 1;
     let mut mesh = World::asleep(1, Wiring::from_first(count), count);
     mesh.remembers = false;
     mesh.conditions.latency = Duration::from_millis(10);
-    mesh.share_addresses(21);
+    mesh.share_addresses(prefix);
     (0..last).for_each(|node| mesh.restart(node));
     mesh.run(20 * SECOND);
     for pod in 0..5 {
@@ -56,7 +58,7 @@ fn a_new_node_in_a_crowded_range_gets_a_lease_within_a_second() {
         mesh.run(2 * SECOND);
     }
     let granted = mesh.granted();
-    assert_eq!(granted, 500);
+    assert_eq!(granted as usize, 5 * last);
     mesh.restart(last);
     mesh.lease(last, 0, 30 * SECOND);
     let took = mesh.run_until(SECOND, |mesh| mesh.granted() > granted);
@@ -108,9 +110,11 @@ fn work_per_join(members: usize) -> [u64; 2] {
 
 #[test]
 fn a_nodes_work_per_join_does_not_grow_with_the_mesh() {
-    for members in [30, 90] {
+    let [small, large] = [30, sized(60, 90)].map(|members| {
         let [frames, checks] = work_per_join(members);
         println!("{members} nodes: {frames} frames, {checks} signature checks");
         assert!((1..=200).contains(&frames) && (1..=40).contains(&checks));
-    }
+        [frames, checks]
+    });
+    assert!(small.into_iter().zip(large).all(|(small, large)| 2 * large <= 3 * small), "{small:?}, {large:?}");
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use meshwork_gossip::limits::MIN_LINKS;
 use meshwork_simulator::World;
 use meshwork_simulator::clusters::measure;
+use meshwork_simulator::random::sized;
 use meshwork_simulator::wire::Conditions;
 use meshwork_simulator::world::{InboundAccess, Wiring};
 
@@ -42,7 +43,7 @@ fn links(world: &World, node: usize) -> usize {
 #[test]
 fn a_cluster_behind_nat_keeps_enough_links() {
     let begins = |node: usize| if node == 0 { Vec::new() } else { vec![0] };
-    for seed in 0..3 {
+    for seed in 0..sized(1, 3) {
         let mut world = two(seed, begins, |node| if node < SIZE { InboundAccess::Open } else { InboundAccess::Closed });
         world.run(240 * SECOND);
         let least = (SIZE..2 * SIZE).map(|node| links(&world, node)).min();
@@ -60,7 +61,7 @@ fn clusters_with_few_public_nodes_use_several_as_gateways() {
         0 | SIZE => vec![open[0]],
         _ => vec![node / SIZE * SIZE, open[0]],
     };
-    for seed in 0..3 {
+    for seed in 0..sized(1, 3) {
         let mut world =
             two(seed, begins, |node| if open.contains(&node) { InboundAccess::Open } else { InboundAccess::Cluster });
         world.run(240 * SECOND);

@@ -1,7 +1,7 @@
 //! Random schedules, a fresh seed in every run: `MESHWORK_SEED` replays one, `MESHWORK_SCHEDULES=2000` runs all.
 
 use meshwork_simulator::Random;
-use meshwork_simulator::random::{schedules, seed};
+use meshwork_simulator::random::{schedules, seed, sized};
 use meshwork_simulator::schedule::Schedule;
 
 /// Schedules of small meshes in the full run.
@@ -10,9 +10,12 @@ const SMALL: u64 = 100_000;
 /// Schedules of meshes of thirty in the full run.
 const LARGE: u64 = 400;
 
+/// Other runs are scaled down further by this factor, to 400 small schedules and 2 large ones by default.
+const SHORT_RUN_DIVISOR: u64 = 25;
+
 fn run(salt: u64, full: u64, schedule: impl Fn(&mut Random) -> Schedule) {
     let mut random = Random::new(seed() ^ salt);
-    for _ in 0..schedules(full) {
+    for _ in 0..schedules(full).div_ceil(sized(SHORT_RUN_DIVISOR, 1)) {
         schedule(&mut random).check().unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
