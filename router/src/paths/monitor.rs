@@ -88,3 +88,74 @@ fn describe(mesh: &Mesh, path: &Path, reason: &str) -> String {
         PathKind::Direct => format!("direct{to}: {reason}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{Fixture, kinds};
+
+    const MTU: u32 = 1400;
+
+    fn direct() -> (Fixture, PathMonitor, Path) {
+        let mut net = Fixture::new(&[]);
+        let path = json!({
+            "peer": net.join(2, &[]), "nickname": "h2", "kind": "direct", "encrypted": true, "up": true,
+            "endpoint": "192.0.2.2:6783", "via": [], "mtu": MTU, "reason": "", "sent_bytes": 0, "received_bytes": 0,
+        });
+        (net, PathMonitor::default(), serde_json::from_value(path).unwrap())
+    }
+
+    #[test]
+    fn only_a_new_state_endpoint_or_nickname_is_recorded() {
+        let (net, mut monitor, path) = direct();
+        let (down, unnamed) = (Path { up: false, ..path.clone() }, Path { nickname: String::new(), ..path.clone() });
+        let samples = [
+            (down.clone(), 0),
+            (unnamed.clone(), 1),
+            (path.clone(), 2),
+            (Path { sent_bytes: 1, ..path }, 2),
+            (unnamed.clone(), 2),
+            (Path { endpoint: "192.0.2.9:6783".parse().ok(), ..unnamed }, 3),
+            (down.clone(), 4),
+            (down, 4),
+        ];
+        for (sample, events) in samples {
+            monitor.update(&net.mesh, vec![sample], MTU);
+            assert_eq!(net.mesh.events().list().len(), events);
+        }
+        assert_eq!(kinds(net.mesh.events()), ["path_up", "path_up", "path_up", "path_down"]);
+    }
+
+    #[test]
+    fn a_tunnel_change_is_recorded_once_unless_vxlan_is_in_use() {
+        for (kind, expected) in [(PathKind::Direct, 1), (PathKind::Vxlan, 0)] {
+            let (mut net, mut monitor, path) = direct();
+            let (peer, relay, endpoint) = (path.peer, net.join(3, &[]), "192.0.2.3:6783".parse().unwrap());
+            monitor.update(&net.mesh, vec![Path { kind, ..path }], MTU);
+            for _ in 0..2 {
+                let change = PathChange { at: net.now, peer, endpoint, via: vec![relay], reason: "loss".to_owned() };
+                monitor.path_changed(&net.mesh, change);
+            }
+            let reasons: Vec<_> = net.mesh.events().list().into_iter().skip(1).map(|event| event.reason).collect();
+            assert_eq!(reasons, vec![format!("relay via {}(h3): loss", relay.short()); expected]);
+        }
+    }
+
+    #[test]
+    fn a_reduced_mtu_has_a_floor_and_ends_with_the_path() {
+        let (net, mut monitor, path) = direct();
+        let vxlan = VxlanPeers::new(net.now, &net.mesh, Default::default());
+        for (mtu, up, changed, reduced) in [
+            (MTU, true, false, None),
+            (1300, true, true, Some(1300)),
+            (1300, true, false, Some(1300)),
+            (500, true, true, Some(MIN_POD_MTU)),
+            (500, false, true, None),
+        ] {
+            assert_eq!(monitor.update(&net.mesh, vec![Path { mtu, up, ..path.clone() }], MTU), changed);
+            assert_eq!(monitor.reduced_mtus(&net.mesh, &vxlan, MTU).get(&path.peer).copied(), reduced);
+        }
+    }
+}
