@@ -16,14 +16,27 @@ const TOLERATED_LAG: Duration = Duration::from_millis(100);
 /// The reciprocal weight of a sample in the moving average.
 const SMOOTHING: u32 = 8;
 
-/// Caps a sample, so that a single stall extends no timeout. The clock already discounts stalls.
-const MAX_SAMPLE: Duration = TOLERATED_LAG.saturating_mul(SMOOTHING);
+/// Caps a sample at this multiple of the average plus the normal lag (winsorising), so that a single stall causes no
+/// backoff. The clock already discounts stalls.
+const MAX_SAMPLE_FACTOR: u32 = 4;
+
+/// Bounds the time that the average takes to decay.
+const MAX_SAMPLE: Duration = Duration::from_millis(800);
 
 /// Backoff and grace period as multiples of the lag.
-const BACKOFF_FACTOR: u32 = 100;
+const BACKOFF_FACTOR: u32 = 400;
 const GRACE_FACTOR: u32 = 20;
 
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The limit of the backoff grows with the mesh, as the number of updates does.
+const BACKOFF_LIMIT_PER_MEMBER: Duration = Duration::from_millis(20);
+const MIN_BACKOFF_LIMIT: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
+
+/// From this backoff, updates are only announced: most pushed deltas would be duplicates or already superseded.
+const LAZY_BACKOFF: Duration = Duration::from_millis(200);
+
+/// The least grace period as a multiple of the backoff. Peers are likely to share the cause of the overload.
+const GRACE_PER_BACKOFF: u32 = 3;
 
 /// A link must still go down before its idle timeout closes it.
 const MAX_GRACE: Duration = Duration::from_secs(5);
@@ -34,15 +47,15 @@ pub(crate) struct Lag(Duration);
 
 impl Lag {
     fn record(&mut self, late: Duration) {
-        self.0 = (self.0 * (SMOOTHING - 1) + late.min(MAX_SAMPLE)) / SMOOTHING;
+        let limit = ((self.0 + NORMAL_LAG) * MAX_SAMPLE_FACTOR).min(MAX_SAMPLE);
+        self.0 = (self.0 * (SMOOTHING - 1) + late.min(limit)) / SMOOTHING;
     }
 
     fn backoff(&self) -> Duration {
         (self.0.saturating_sub(NORMAL_LAG) * BACKOFF_FACTOR).min(MAX_BACKOFF)
     }
 
-    /// The extension of heartbeat and pull timeouts.
-    pub(crate) fn grace(&self) -> Duration {
+    fn grace(&self) -> Duration {
         (self.0.saturating_sub(TOLERATED_LAG) * GRACE_FACTOR).min(MAX_GRACE)
     }
 }
@@ -51,7 +64,7 @@ impl Gossip {
     /// Records how late one of the driver's timers fired. Report punctual timers too, since they end the backoff.
     pub fn record_lag(&mut self, late: Duration) {
         self.lag.record(late);
-        let grace = self.lag.grace();
+        let grace = self.grace();
         self.links.values_mut().for_each(|link| link.liveness.set_grace(grace));
     }
 
@@ -65,7 +78,20 @@ impl Gossip {
     /// cannot be the cause.
     #[must_use]
     pub fn backoff(&self) -> Duration {
-        if self.members_beyond_eager() == 0 { Duration::ZERO } else { self.lag.backoff() }
+        match self.members_beyond_eager() {
+            0 => Duration::ZERO,
+            members => self.lag.backoff().min((BACKOFF_LIMIT_PER_MEMBER * members).max(MIN_BACKOFF_LIMIT)),
+        }
+    }
+
+    /// The extension of heartbeat and pull timeouts.
+    pub(crate) fn grace(&self) -> Duration {
+        self.lag.grace().max(self.backoff() * GRACE_PER_BACKOFF).min(MAX_GRACE)
+    }
+
+    /// Whether deltas may be pushed.
+    pub(crate) fn is_eager(&self) -> bool {
+        self.backoff() < LAZY_BACKOFF
     }
 }
 
@@ -77,10 +103,10 @@ mod tests {
     fn only_sustained_lag_extends_timeouts_and_punctual_timers_end_it() {
         let mut lag = Lag::default();
         lag.record(Duration::from_secs(60));
-        assert_eq!(lag.grace(), Duration::ZERO);
-        (0..10).for_each(|_| lag.record(Duration::from_secs(1)));
+        assert_eq!((lag.backoff(), lag.grace()), (Duration::ZERO, Duration::ZERO));
+        (0..20).for_each(|_| lag.record(Duration::from_secs(1)));
         assert_eq!((lag.backoff(), lag.grace()), (MAX_BACKOFF, MAX_GRACE));
-        (0..40).for_each(|_| lag.record(Duration::from_millis(1)));
+        (0..50).for_each(|_| lag.record(Duration::from_millis(1)));
         assert_eq!((lag.backoff(), lag.grace()), (Duration::ZERO, Duration::ZERO));
     }
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use meshwork_gossip::{Event, Gossip};
 use meshwork_identity::{Identity, Secret, Secrets};
-use meshwork_ipam::{Lease, Leases, Origin, Status, StatusState};
+use meshwork_ipam::{BlockRequest, Lease, Leases, Message, Origin, RingId, Status, StatusState};
 use meshwork_wire::record::{PeerRecord, PodKey, PodRecord, Ranges, Store};
-use meshwork_wire::{Incarnation, PeerId};
+use meshwork_wire::{Incarnation, PeerId, Version};
 
 use crate::config::Flags;
 use crate::ipam::allocator::View;
@@ -148,6 +148,12 @@ pub(crate) fn view(all: &[&Lease]) -> View {
 pub(crate) fn ring(blocks: &[(PeerId, &str)]) -> View {
     let ownership = blocks.iter().map(|(owner, block)| (*owner, vec![block.parse().unwrap()]));
     View { ownership: Arc::new(ownership.collect()), ..view(&[]) }
+}
+
+/// A new node's first request to an owner.
+pub(crate) fn block_request() -> Message {
+    let (request, ring) = (Version::default(), Some(RingId::default()));
+    Message::Ask(BlockRequest { request, ring, round: None, want_log2: 8, urgent: true, within: None })
 }
 
 /// The serialized kinds of all recorded events.

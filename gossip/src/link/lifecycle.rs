@@ -14,7 +14,7 @@ use crate::limits::{
     EAGER_MESH_SIZE, GROWTH_TIMEOUT, HEARTBEAT, MAX_SPARE_LINK_DELAY, SETTLED, SPARE_LINK_DELAY,
     SPARE_LINK_DELAY_PER_MEMBER, SPARE_LINK_DELAY_WHILE_GROWING,
 };
-use crate::link::liveness::{Liveness, LivenessAction};
+use crate::link::liveness::{Liveness, LivenessAction, heartbeat_interval};
 use crate::link::{Link, LinkSet};
 
 impl Gossip {
@@ -86,7 +86,7 @@ impl Gossip {
             self.emit(event);
         }
         if now >= self.beat {
-            self.beat = now + HEARTBEAT;
+            self.beat = now + heartbeat_interval(self.grace());
             self.drop_late_pulls(now);
             self.retry_unconfirmed();
         }
@@ -128,14 +128,20 @@ impl Gossip {
     pub(crate) fn on_heartbeat(&mut self, now: Instant, from: PeerId, heartbeat: Heartbeat) {
         let agrees = heartbeat.digest == self.members.digest();
         let passive = self.links.get_mut(&from).is_some_and(|link| link.liveness.on_heartbeat(now));
-        // If the digests match, the transport's acknowledgement suffices. Otherwise the sender needs ours.
-        if heartbeat.probe || passive && !agrees {
+        let settled = now >= self.installed + SETTLED + 2 * self.backoff();
+        // If the digests match, the transport's acknowledgement suffices. Otherwise the sender needs ours, unless the
+        // difference is explained by the backoff.
+        if heartbeat.probe || passive && !agrees && (settled || self.is_eager()) {
             self.send_heartbeat(from, false);
         }
-        let settled = now >= self.installed + SETTLED + 2 * self.backoff();
         self.needs_flush |= agrees;
         if self.links.get_mut(&from).is_some_and(|link| link.anti_entropy.compare(now, agrees, settled)) {
             self.start_anti_entropy(now, from);
+        }
+        // The timer was probably set for the heartbeat that is now suppressed, and would wake an idle node in vain.
+        if passive && agrees && self.due.is_some_and(|due| due > now) {
+            self.due = None;
+            self.arm_all(now);
         }
     }
 

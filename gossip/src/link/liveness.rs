@@ -11,6 +11,14 @@ use crate::limits::{
     RTT_INTERVAL, RTT_STEADY,
 };
 
+/// The extension of the idle timeout as a multiple of the grace period. Redialling costs far more than waiting.
+const IDLE_GRACE_FACTOR: u32 = 3;
+
+/// The heartbeat interval. Either end may extend it alone, because the other then sends heartbeats of its own.
+pub(super) fn heartbeat_interval(grace: Duration) -> Duration {
+    HEARTBEAT + grace / 2
+}
+
 /// An action that a liveness timer requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LivenessAction {
@@ -34,8 +42,10 @@ pub(crate) struct Liveness {
     silent: bool,
     /// This end suppresses its heartbeats while it receives the neighbour's.
     passive: bool,
-    /// Extends the heartbeat timeout while this node is overloaded.
+    /// Extends intervals and timeouts while this node is overloaded.
     grace: Duration,
+    /// Replaces `grace` at the next activity. Shortening it earlier could time out a link that was never probed.
+    next_grace: Duration,
 }
 
 impl Liveness {
@@ -49,6 +59,7 @@ impl Liveness {
             silent: false,
             passive,
             grace: Duration::ZERO,
+            next_grace: Duration::ZERO,
         }
     }
 
@@ -56,8 +67,8 @@ impl Liveness {
         self.up
     }
 
-    pub(crate) const fn set_grace(&mut self, grace: Duration) {
-        self.grace = grace;
+    pub(crate) fn set_grace(&mut self, grace: Duration) {
+        (self.grace, self.next_grace) = (self.grace.max(grace), grace);
     }
 
     /// Extends the timeouts by a local stall.
@@ -68,14 +79,14 @@ impl Liveness {
     /// Records activity at or after `at`. Returns whether the link recovered.
     pub(crate) fn on_activity(&mut self, at: Instant) -> bool {
         self.last_received = self.last_received.max(at);
-        self.silent = false;
+        (self.silent, self.grace) = (false, self.next_grace);
         !std::mem::replace(&mut self.up, true)
     }
 
     /// Records a received heartbeat. Returns whether the local one is suppressed.
     pub(crate) fn on_heartbeat(&mut self, now: Instant) -> bool {
         if self.passive {
-            self.next_heartbeat = now + HEARTBEAT + HEARTBEAT_SLACK / 2;
+            self.next_heartbeat = now + heartbeat_interval(self.grace) + HEARTBEAT_SLACK / 2;
         }
         self.passive
     }
@@ -85,11 +96,11 @@ impl Liveness {
         if self.up && now >= self.down_at() {
             self.up = false;
             Some(LivenessAction::Down)
-        } else if !self.silent && now >= self.last_received + LINK_IDLE_TIMEOUT {
+        } else if !self.silent && now >= self.silent_at() {
             self.silent = true;
             Some(LivenessAction::Silent)
         } else if now >= self.next_heartbeat {
-            self.next_heartbeat = now + HEARTBEAT;
+            self.next_heartbeat = now + heartbeat_interval(self.next_grace);
             Some(LivenessAction::Heartbeat)
         } else if self.probe_at().is_some_and(|at| now >= at) {
             self.next_probe = now + PROBE + self.grace / 4;
@@ -101,8 +112,12 @@ impl Liveness {
 
     pub(crate) fn timeout(&self) -> Instant {
         let down = self.up.then(|| self.down_at());
-        let silent = (!self.silent).then(|| self.last_received + LINK_IDLE_TIMEOUT);
+        let silent = (!self.silent).then(|| self.silent_at());
         [down, silent, self.probe_at()].into_iter().flatten().fold(self.next_heartbeat, Instant::min)
+    }
+
+    fn silent_at(&self) -> Instant {
+        self.last_received + LINK_IDLE_TIMEOUT + self.grace * IDLE_GRACE_FACTOR
     }
 
     fn down_at(&self) -> Instant {
@@ -111,7 +126,7 @@ impl Liveness {
 
     /// Probing ends when the driver has been told to close the link.
     fn probe_at(&self) -> Option<Instant> {
-        (!self.silent).then(|| self.next_probe.max(self.last_received + HEARTBEAT + HEARTBEAT_SLACK))
+        (!self.silent).then(|| self.next_probe.max(self.last_received + HEARTBEAT + HEARTBEAT_SLACK + self.grace))
     }
 }
 
@@ -171,6 +186,19 @@ mod tests {
         assert_eq!(at(LivenessAction::Probe).iter().take(3).copied().collect::<Vec<_>>(), [1250, 1500, 1750]);
         assert_eq!((at(LivenessAction::Down), at(LivenessAction::Silent)), (vec![4000], vec![10_000]));
         assert!(liveness.on_activity(start + 11_000 * MS) && liveness.is_up());
+    }
+
+    #[test]
+    fn a_grace_period_slows_heartbeats_and_lasts_until_the_next_activity() {
+        let start = Instant::now();
+        let mut liveness = Liveness::new(start, start, false);
+        liveness.set_grace(4000 * MS);
+        assert_eq!(beats(&mut liveness, start), [LivenessAction::Heartbeat]);
+        assert_eq!(liveness.timeout(), start + 3000 * MS);
+        liveness.set_grace(Duration::ZERO);
+        assert_eq!([liveness.down_at(), liveness.silent_at()], [start + 8000 * MS, start + 22_000 * MS]);
+        liveness.on_activity(start);
+        assert_eq!([liveness.down_at(), liveness.silent_at()], [start + 4000 * MS, start + 10_000 * MS]);
     }
 
     #[test]

@@ -185,7 +185,7 @@ impl Gossip {
     pub(crate) fn drop_late_pulls(&mut self, now: Instant) {
         let late = |(&(origin, from), pull): (&(PeerId, PeerId), &Pull)| {
             let progress = self.links.get(&from).map_or(pull.since, |link| link.progress.max(pull.since));
-            let late = now >= progress + PULL_TIMEOUT + self.lag.grace() || now >= pull.since + MAX_PULL_DURATION;
+            let late = now >= progress + PULL_TIMEOUT + self.grace() || now >= pull.since + MAX_PULL_DURATION;
             late.then_some((origin, from))
         };
         let late: Vec<(PeerId, PeerId)> = self.pulls.iter().filter_map(late).collect();

@@ -115,6 +115,7 @@ impl Gossip {
     /// Pushes the eligible deltas and schedules announcements for the rest.
     fn flush_link(&mut self, now: Instant, to: PeerId) {
         let (may_send_local, low_priority_delay) = (self.may_send_local(to), self.low_priority_delay());
+        let is_eager = self.is_eager();
         let Some(link) = self.links.get_mut(&to) else { return };
         let (mut changes, mut pushed) = (Vec::new(), 0);
         for number in std::mem::take(&mut link.push_queue) {
@@ -124,7 +125,7 @@ impl Gossip {
             }
             let Some(known) = self.members.get_mut(number) else { continue };
             let fresh = self.fresh.get(&number).filter(|chain| !chain.is_empty());
-            match fresh.filter(|_| pushed < MAX_BATCH && link.load.is_light(now)) {
+            match fresh.filter(|_| is_eager && pushed < MAX_BATCH && link.load.is_light(now)) {
                 Some(chain) => {
                     known.pending = known.pending.without(link.bit);
                     known.informed = known.informed.with(link.bit);

@@ -135,7 +135,7 @@ fn an_overloaded_node_relays_all_updates_in_fewer_frames() {
     let frames = |lag_ms| {
         let Fixture { mut gossip, mut now } = lagging(lag_ms);
         let (mut frames, mut updates) = (0, 0);
-        for step in 0..70 {
+        for step in 0..110 {
             now += Duration::from_millis(50);
             if step < 40 {
                 gossip.receive(now, id(SPARE), &frame::encode(&linked(200 + step, &[]))).expect("valid frame");
@@ -148,9 +148,12 @@ fn an_overloaded_node_relays_all_updates_in_fewer_frames() {
                 gossip.link_up(now, id(255), identity(255).public_key());
             }
             for sent in std::iter::from_fn(|| gossip.poll_transmit()).filter(|sent| sent.to == id(255)) {
-                if let Ok(Frame::Changes(changes)) = frame::decode(&sent.frame, MAX_FRAME) {
-                    (frames, updates) = (frames + 1, updates + changes.len());
-                }
+                let relayed = match frame::decode(&sent.frame, MAX_FRAME) {
+                    Ok(Frame::Changes(changes)) => changes.len(),
+                    Ok(Frame::Announce(summaries)) => summaries.len(),
+                    _ => continue,
+                };
+                (frames, updates) = (frames + 1, updates + relayed);
             }
         }
         assert_eq!(updates, 39);
@@ -170,4 +173,11 @@ fn an_overloaded_node_waits_longer_for_a_silent_peer() {
         })
     };
     assert_eq!([1, 500].map(down_after_ms), [Some(4000), Some(9000)]);
+}
+
+#[test]
+fn a_single_stall_extends_no_timeout() {
+    let Fixture { mut gossip, .. } = lagging(1);
+    gossip.record_lag(Duration::from_secs(5));
+    assert_eq!([gossip.grace(), lagging(20).gossip.grace()], [Duration::ZERO, Duration::from_secs(5)]);
 }

@@ -12,10 +12,11 @@ pub(crate) mod roster;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod unnamed;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -30,6 +31,7 @@ use meshwork_wire::record::{PeerRecord, Peers};
 
 use self::removals::Removals;
 pub(crate) use self::trust::Trust;
+use self::unnamed::{PeerEvent, UnnamedEvents};
 use crate::config::{Config, MAX_TRUSTED_SUBNETS};
 use crate::observe::log::EventLog;
 
@@ -43,6 +45,8 @@ pub(crate) struct Mesh {
     config: Arc<Config>,
     gossip: Gossip,
     events: EventLog,
+    /// Locked because events are recorded through `&Mesh`.
+    unnamed: Mutex<UnnamedEvents>,
     /// Cache of the decoded records of admitted peers and of this node.
     records: BTreeMap<PeerId, PeerRecord>,
     /// Peers that are known only from disk, because gossip has had no record of them since startup.
@@ -73,8 +77,8 @@ impl Deref for MeshWriter<'_> {
 /// Inputs. Only the event loop holds `&mut Mesh`.
 impl Mesh {
     pub(crate) fn new(config: Arc<Config>, gossip: Gossip, trust: Trust, events: EventLog) -> Self {
-        let (records, remembered, removals) = Default::default();
-        Self { config, gossip, events, records, remembered, trust, removals, has_synced: false }
+        let (unnamed, records, remembered, removals) = Default::default();
+        Self { config, gossip, events, unnamed, records, remembered, trust, removals, has_synced: false }
     }
 
     pub(crate) fn remember(&mut self, peers: BTreeMap<PeerId, KnownPeer>) {
@@ -106,7 +110,14 @@ impl Mesh {
             }
             None => self.records.remove(&peer),
         };
+        self.release_events(peer);
         admission(&self.trust) != before
+    }
+
+    /// Records the events of peers whose record is overdue.
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        let overdue = || self.unnamed().oldest().filter(|(_, deadline)| now >= *deadline);
+        std::iter::from_fn(overdue).for_each(|(peer, _)| self.release_events(peer));
     }
 
     pub(crate) fn publish_record(&mut self, now: Instant, record: &PeerRecord) {
@@ -271,9 +282,27 @@ impl Mesh {
         &self.events
     }
 
-    /// Records an event about a peer.
+    /// Records an event about a peer. A new peer's events wait for its nickname.
     pub(crate) fn peer_event(&self, peer: PeerId, kind: EventKind, reason: &str) {
-        self.events.record(kind, &self.label(peer), reason);
+        let event = PeerEvent { at: Instant::now(), peer, kind, reason: reason.to_owned() };
+        let is_new = self.nickname(peer).is_empty() && !self.trust.refuses(peer);
+        if let Some(event) = if is_new { self.unnamed().hold(event) } else { Some(event) } {
+            self.events.record(event.kind, &self.label(peer), reason);
+        }
+    }
+
+    fn release_events(&self, peer: PeerId) {
+        for PeerEvent { kind, reason, .. } in self.unnamed().take_of(peer) {
+            self.events.record(kind, &self.label(peer), &reason);
+        }
+    }
+
+    fn unnamed(&self) -> MutexGuard<'_, UnnamedEvents> {
+        self.unnamed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.gossip.poll_timeout().into_iter().chain(self.unnamed().oldest().map(|(_, deadline)| deadline)).min()
     }
 
     /// Records an event about this node.

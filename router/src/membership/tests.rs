@@ -3,7 +3,7 @@ use meshwork_wire::record::{RemovalRecord, Removals as RemovalsStore};
 
 use super::clusters::{ClusterError, check_revocable};
 use super::*;
-use crate::testing::{Fixture, kinds, node, secrets};
+use crate::testing::{Fixture, identity, kinds, node, secrets};
 
 /// A node that accepts secret 7 for cluster `edge`, and a peer with that secret that claims `cluster`.
 fn with_cluster_secret(cluster: &str) -> (Fixture, PeerId) {
@@ -71,4 +71,20 @@ fn isolation_names_the_lost_peer() {
     net.unlink(peer);
     let later = net.mesh.gossip().member(peer).unwrap().since + Duration::from_secs(2);
     assert_eq!(faults::all(later, &net.mesh, &[]), ["no other node can be reached: lost contact with h2 2 s ago"]);
+}
+
+#[test]
+fn a_new_peers_events_wait_for_its_nickname_or_a_timeout() {
+    let mut net = Fixture::new(&[]);
+    let [named, silent] = [2, 3].map(|number| identity(number).peer_id());
+    for peer in [silent, named] {
+        net.mesh.peer_event(peer, EventKind::MemberAlive { peer }, "");
+        net.mesh.peer_event(peer, EventKind::MemberSuspect { peer }, "");
+    }
+    net.join(2, &[]);
+    net.mesh.handle_timeout(Instant::now() + Duration::from_secs(2));
+    let subjects: Vec<_> = net.mesh.events().list().into_iter().map(|event| event.subject).collect();
+    let label = format!("{}(h2)", named.short());
+    assert_eq!(subjects, [label.clone(), label, silent.short(), silent.short()]);
+    assert_eq!(kinds(net.mesh.events()), ["member_alive", "member_suspect"].repeat(2));
 }

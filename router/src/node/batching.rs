@@ -19,6 +19,11 @@ pub(super) fn window(nodes: usize, backoff: Duration) -> Duration {
     WINDOW_PER_NODE.saturating_mul(excess).min(MAX_WINDOW).max(backoff)
 }
 
+/// How long changes are collected although the allocator is waiting for them.
+pub(super) fn urgent_window(backoff: Duration) -> Duration {
+    backoff / 4
+}
+
 /// The deadline of one kind of pass. Further changes do not postpone it.
 #[derive(Debug, Default)]
 pub(super) struct Batch {

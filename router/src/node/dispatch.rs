@@ -39,6 +39,7 @@ impl Node {
                     MemberState::Dead => EventKind::MemberDead { peer },
                 };
                 self.mesh.peer_event(peer, kind, &reason);
+                self.retries.peer_state_changed(peer);
                 self.presence_changed(now, peer);
                 self.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), peer);
             }
@@ -51,12 +52,11 @@ impl Node {
             Event::Message { from, .. } if self.mesh.trust().refuses(from) => {}
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
                 Ok(message) => {
-                    if matches!(message, Message::Denied { .. } | Message::Gift { .. }) {
-                        self.block_requests.answered();
+                    self.retries.received(&message);
+                    if let Some(message) = self.group_commit.received(now, from, message, self.mesh.gossip().backoff())
+                    {
+                        self.deliver(now, from, message);
                     }
-                    self.allocator_feed.expedite(now);
-                    // If the queue is full, the sender retries.
-                    self.io.allocator.input(Input::Message { from, message });
                 }
                 Err(error) => tracing::warn!(peer = self.mesh.label(from), %error, "ignored an invalid IPAM message"),
             },
@@ -81,6 +81,20 @@ impl Node {
             Event::Recovered { incarnation } => self.allocator_feed.recovered(incarnation),
             Event::Message { .. } | Event::LinkSilent { .. } => {}
         }
+    }
+
+    pub(super) fn deliver_group(&mut self, now: Instant) {
+        for (from, message, _) in self.group_commit.take_due(now) {
+            if !self.mesh.trust().refuses(from) {
+                self.deliver(now, from, message);
+            }
+        }
+    }
+
+    fn deliver(&mut self, now: Instant, from: PeerId, message: Message) {
+        self.allocator_feed.expedite(now);
+        // If the queue is full, the sender retries.
+        self.io.allocator.input(Input::Message { from, message });
     }
 
     fn store_changed(&mut self, now: Instant, store: StoreId, origin: PeerId) {
@@ -190,8 +204,7 @@ impl Node {
         }
         // Any peer may have moved between a mesh secret and a cluster secret.
         for peer in self.mesh.records().keys().copied().collect::<Vec<_>>() {
-            self.labels.peer_changed(&self.mesh, peer);
-            self.peer_changed(peer);
+            self.record_changed(now, peer);
         }
         let secrets = self.mesh.trust().secrets();
         self.vxlan.set_secrets(secrets);
@@ -231,10 +244,12 @@ impl Node {
     }
 
     fn apply_effect(&mut self, now: Instant, effect: Effect) {
-        if matches!(effect, Effect::Send { message: Message::Ask(_), .. })
-            && !self.block_requests.admit(now, self.mesh.gossip().backoff())
-        {
-            return;
+        if let Effect::Send { to, message } = &effect {
+            let backoff = self.mesh.gossip().backoff();
+            if !self.retries.admit(now, *to, message, backoff) {
+                return;
+            }
+            self.group_commit.sent(now, self.mesh.me(), message, backoff);
         }
         match self.publisher.apply(now, self.mesh.gossip_mut(), effect) {
             // Gossip reports only the changes of other nodes.
@@ -266,7 +281,8 @@ impl Node {
         let (own_changed, owners) = (self.own.update(&self.mesh, &view), self.owners.update(&view));
         self.dirty.record |= own_changed;
         self.dirty.paths |= own_changed || !owners.is_empty();
-        self.dirty.overlay |= owners.contains(&self.mesh.me());
+        // The own address follows the first block, and one firewall update serves both.
+        self.dirty.overlay |= owners.contains(&self.mesh.me()) && !self.own.addresses().is_empty();
         for node in owners {
             self.notify_policy(node);
             self.registry.node_changed(now, node);
@@ -289,10 +305,12 @@ impl Node {
         self.dirty.address_events = true;
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
-        if let Some(late) = self.mesh.gossip().poll_timeout().and_then(|due| now.checked_duration_since(due)) {
-            self.mesh.gossip_mut().record_lag(late);
-        }
+    pub(super) fn handle_timeout(&mut self, now: Instant, wake: Instant) {
+        // Other events may have kept gossip's timer waiting for several iterations.
+        let due = self.mesh.gossip().poll_timeout().map_or(wake, |due| due.min(wake));
+        self.mesh.gossip_mut().record_lag(now.saturating_duration_since(due));
+        self.mesh.handle_timeout(now);
+        self.dirty.paths |= self.tunnel_peers.handle_timeout(now);
         self.peering.poll_activity(now, self.mesh.gossip_mut());
         self.mesh.gossip_mut().handle_timeout(now);
 

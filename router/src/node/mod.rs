@@ -11,10 +11,11 @@
 
 mod batching;
 mod dispatch;
+mod group_commit;
 mod handle;
 mod parts;
-mod request_limiter;
 mod requests;
+mod retry_limiter;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,9 +33,10 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
 use self::batching::Batch;
+use self::group_commit::GroupCommit;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
 pub use self::parts::{Ended, FatalError, Parts};
-use self::request_limiter::RequestLimiter;
+use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
 use crate::config::NodeEncryption;
 use crate::datapath::host::Host;
@@ -112,7 +114,8 @@ pub struct Node {
 
     allocator_feed: AllocatorFeed,
     publisher: Publisher,
-    block_requests: RequestLimiter,
+    retries: RetryLimiter,
+    group_commit: GroupCommit,
     owners: Owners,
     own: OwnAddress,
     quarantine: Quarantine,
@@ -240,7 +243,7 @@ pub(crate) async fn run_with(
             Some(outcome) = inputs.self_tests.recv() => node.self_test.finished(outcome),
             () = kernel.changed() => node.io.host_reader.due(Instant::now()),
             Some(()) = changed(&mut cluster_dns) => node.dns_addresses_changed(),
-            () = sleep_until(wake.into()) => node.handle_timeout(Instant::now()),
+            () = sleep_until(wake.into()) => node.handle_timeout(Instant::now(), wake),
             () = &mut stop => break,
         }
     }
@@ -299,7 +302,8 @@ impl Node {
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
             publisher: Publisher::default(),
-            block_requests: RequestLimiter::default(),
+            retries: RetryLimiter::default(),
+            group_commit: GroupCommit::default(),
             owners: Owners::default(),
             own: OwnAddress::new(&view),
             quarantine: Quarantine::default(),
@@ -352,7 +356,9 @@ impl Node {
     fn poll_timeout(&self, now: Instant) -> Instant {
         let throttled = |batch: &Batch| batch.poll_timeout().map(|at| at.max(self.throttle.ready_at()));
         let timers = [
-            self.mesh.gossip().poll_timeout(),
+            self.mesh.poll_timeout(),
+            self.tunnel_peers.poll_timeout(),
+            self.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
             self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
@@ -366,7 +372,7 @@ impl Node {
             self.io.dns.is_some().then(|| self.zone.poll_timeout(now)),
             self.registry.poll_timeout(now),
         ];
-        timers.into_iter().flatten().fold(now + MAX_SLEEP, Instant::min)
+        timers.into_iter().flatten().fold(now + MAX_SLEEP, Instant::min).max(now)
     }
 
     /// Lets all changes take effect: gossip's events, then the state derived from them, then the frames to send.
@@ -380,6 +386,7 @@ impl Node {
         self.peering.review(now, &mut self.mesh.writer());
         self.apply_peering_outputs();
         self.reconcile(now);
+        self.deliver_group(now);
         self.roster.save(now, |update| self.io.store.enqueue(update));
         self.update_dns(now);
         self.update_labels(now);
@@ -395,7 +402,8 @@ impl Node {
         let batched = now + batching::window(self.mesh.records().len(), self.mesh.gossip().backoff());
         if self.allocator_feed.is_pending() {
             let needs_address = self.own.addresses().is_empty();
-            self.allocator_batch.schedule(self.allocator_feed.deadline(now, if needs_address { now } else { batched }));
+            let deadline = self.allocator_feed.deadline(now, if needs_address { now } else { batched });
+            self.allocator_batch.schedule(deadline.max(now + batching::urgent_window(self.mesh.gossip().backoff())));
         }
         if self.dirty.record || self.dirty.overlay {
             self.datapath_batch.schedule(now);
@@ -452,7 +460,7 @@ impl Node {
                 self.io.kernel.set_node_traffic(traffic);
             }
             self.io.tunnel.set_local(local);
-            let (changed, removed) = self.tunnel_peers.take_changes(&self.mesh, &view, links);
+            let (changed, removed) = self.tunnel_peers.take_changes(now, &self.mesh, &view, links);
             if !changed.is_empty() || !removed.is_empty() {
                 self.work.peer_updates += (changed.len() + removed.len()) as u64;
                 self.io.tunnel.update_peers(changed, &removed);
@@ -553,7 +561,7 @@ impl Node {
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, reasons) = (self.is_ready(&kernel, &ipam), self.reasons(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &reasons);
-            self.schedule.sampled(now, start.elapsed());
+            self.schedule.sampled(now, start.elapsed(), ready);
         }
     }
 

@@ -20,6 +20,9 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a sample, as a multiple of its duration. Otherwise sampling would dominate in a large mesh.
 const SAMPLE_PAUSE_FACTOR: u32 = 9_999;
 
+/// The factor while the node is not ready, so that a slow first sample does not postpone the `ready` event.
+const NOT_READY_PAUSE_FACTOR: u32 = 99;
+
 /// Time between polls of the tunnel's queue of path changes, which is cheap.
 const PATH_CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -47,8 +50,9 @@ impl Schedule {
         is_due
     }
 
-    pub(crate) fn sampled(&mut self, now: Instant, took: Duration) {
-        self.sample_at = now + (took * SAMPLE_PAUSE_FACTOR).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
+    pub(crate) fn sampled(&mut self, now: Instant, took: Duration, ready: bool) {
+        let factor = if ready { SAMPLE_PAUSE_FACTOR } else { NOT_READY_PAUSE_FACTOR };
+        self.sample_at = now + (took * factor).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
     }
 }
 
@@ -66,4 +70,19 @@ pub(crate) fn counted(count: impl ToString, noun: &str) -> String {
 /// Seconds from `since` to `now`, or zero.
 pub(crate) fn age(now: Instant, since: Instant) -> f64 {
     now.saturating_duration_since(since).as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_sample_postpones_the_next_only_on_a_ready_node() {
+        let now = Instant::now();
+        let mut schedule = Schedule::new(now);
+        for (ready, pause) in [(false, MIN_SAMPLE_INTERVAL), (true, MAX_SAMPLE_INTERVAL)] {
+            schedule.sampled(now, Duration::from_millis(5), ready);
+            assert_eq!(schedule.poll_timeout(), now + pause);
+        }
+    }
 }

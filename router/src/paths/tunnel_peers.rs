@@ -1,9 +1,11 @@
 //! Maintains the tunnel's peer table, recomputing only the peers that changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_gossip::MemberState;
+use meshwork_gossip::limits::FULL_MESH;
 use meshwork_tunnel::TunnelPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
@@ -16,13 +18,17 @@ use crate::peering::links::Links;
 /// Up to this many nodes, sessions are opened in advance. In larger meshes, traffic opens them.
 const MAX_EAGER_NODES: usize = 32;
 
+/// Beyond a full mesh, they wait until no node has joined for this long. A mass start would outgrow them at once.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(3);
+
 #[derive(Default)]
 pub(crate) struct TunnelPeers {
     peers: BTreeMap<PeerId, TunnelPeer>,
     changed: BTreeSet<PeerId>,
     owners: Owners,
     hosts: BTreeMap<PeerId, HostRecord>,
-    is_small: bool,
+    nodes: usize,
+    growing_until: Option<Instant>,
 }
 
 impl TunnelPeers {
@@ -39,15 +45,40 @@ impl TunnelPeers {
         }
     }
 
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.growing_until
+    }
+
+    /// Returns whether postponed sessions are to be opened.
+    pub(crate) fn handle_timeout(&mut self, now: Instant) -> bool {
+        let is_due = self.growing_until.take_if(|until| now >= *until).is_some();
+        if is_due {
+            self.changed.extend(self.peers.keys());
+        }
+        is_due
+    }
+
     /// The peers to add or update, and those to remove.
-    pub(crate) fn take_changes(&mut self, mesh: &Mesh, view: &View, links: &Links) -> (Vec<TunnelPeer>, Vec<PeerId>) {
+    pub(crate) fn take_changes(
+        &mut self,
+        now: Instant,
+        mesh: &Mesh,
+        view: &View,
+        links: &Links,
+    ) -> (Vec<TunnelPeer>, Vec<PeerId>) {
         self.changed.extend(self.owners.update(view));
-        let is_small = mesh.records().len() <= MAX_EAGER_NODES;
-        if std::mem::replace(&mut self.is_small, is_small) != is_small {
+        let before = std::mem::replace(&mut self.nodes, mesh.records().len());
+        let is_small = self.nodes <= MAX_EAGER_NODES;
+        if is_small && self.nodes > before.max(FULL_MESH + 1) {
+            self.growing_until = Some(now + GROWTH_TIMEOUT);
+        }
+        if is_small != (before <= MAX_EAGER_NODES) {
             self.changed.extend(self.peers.keys());
         }
         let (mut changed, mut removed) = (Vec::new(), Vec::new());
         for id in std::mem::take(&mut self.changed) {
+            let eager =
+                is_small && (self.growing_until.is_none() || self.peers.get(&id).is_some_and(|peer| peer.eager));
             let peer = tunnel_peer(mesh, view, links, id).map(|mut peer| {
                 let host = self.hosts.get(&id).into_iter().flat_map(|host| &host.addresses);
                 // After a takeover, the first IPv4 prefix replaces the inherited ones, so it must wait for the peer's blocks.
@@ -55,7 +86,7 @@ impl TunnelPeers {
                     && mesh.record(id).is_some_and(|record| record.overlay.iter().any(std::net::IpAddr::is_ipv4));
                 peer.prefixes
                     .extend(host.copied().filter(|address| address.is_ipv6() || !awaits_blocks).map(IpNet::from));
-                TunnelPeer { eager: peer.eager && is_small, ..peer }
+                TunnelPeer { eager: peer.eager && eager, ..peer }
             });
             match peer {
                 Some(peer) if self.peers.get(&id) == Some(&peer) => {}
@@ -98,12 +129,12 @@ mod tests {
         let (mut net, mut table, links) = (Fixture::new(&[]), TunnelPeers::default(), Links::default());
         let peer = net.join(2, &[]);
         table.peer_changed(peer);
-        assert!(table.take_changes(&net.mesh, &ring(&[]), &links).0[0].eager);
+        assert!(table.take_changes(net.now, &net.mesh, &ring(&[]), &links).0[0].eager);
         let view = ring(&[(peer, "10.32.2.0/24")]);
-        assert_eq!(table.take_changes(&net.mesh, &view, &links).0[0].prefixes.len(), 1);
+        assert_eq!(table.take_changes(net.now, &net.mesh, &view, &links).0[0].prefixes.len(), 1);
         net.unlink(peer);
         table.peer_changed(peer);
-        assert!(!table.take_changes(&net.mesh, &view, &links).0[0].eager);
+        assert!(!table.take_changes(net.now, &net.mesh, &view, &links).0[0].eager);
     }
 
     #[test]
@@ -112,11 +143,17 @@ mod tests {
         for nodes in 2..=MAX_EAGER_NODES + 2 {
             let peer = net.join(u8::try_from(nodes).unwrap(), &[]);
             table.peer_changed(peer);
-            let (changed, _) = table.take_changes(&net.mesh, &ring(&[]), &links);
+            let (mut changed, _) = table.take_changes(net.now, &net.mesh, &ring(&[]), &links);
+            if (FULL_MESH + 2..=MAX_EAGER_NODES).contains(&nodes) {
+                assert!(
+                    matches!(&changed[..], [peer] if !peer.eager) && table.handle_timeout(net.now + GROWTH_TIMEOUT)
+                );
+                (changed, _) = table.take_changes(net.now + GROWTH_TIMEOUT, &net.mesh, &ring(&[]), &links);
+            }
             assert_eq!(changed.len(), if nodes == MAX_EAGER_NODES + 1 { MAX_EAGER_NODES } else { 1 });
             assert!(changed.iter().all(|peer| peer.eager == (nodes <= MAX_EAGER_NODES)));
             table.peer_changed(peer);
-            assert_eq!(table.take_changes(&net.mesh, &ring(&[]), &links), (Vec::new(), Vec::new()));
+            assert_eq!(table.take_changes(net.now, &net.mesh, &ring(&[]), &links), (Vec::new(), Vec::new()));
         }
     }
 }

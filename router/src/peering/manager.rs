@@ -28,6 +28,9 @@ use crate::runtime_files;
 /// How long a peer that was admitted with a cluster secret may take to name its cluster.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Event loop lag from which inbound handshakes are shed.
+const SHED_LAG: Duration = Duration::from_millis(100);
+
 /// Limits of the neighbour list that is left for the next process.
 const MAX_SAVED_NEIGHBOURS: usize = 30;
 const MAX_SAVED_BYTES: usize = 64 * MAX_SAVED_NEIGHBOURS;
@@ -120,6 +123,7 @@ impl Peering {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant, mesh: &mut MeshWriter<'_>) {
+        self.control.set_overloaded(mesh.gossip().lag() >= SHED_LAG);
         for link in self.pending.take_unanswered(now, mesh.gossip()) {
             self.close(now, mesh, link.peer, "replaced by a new process with the same identity", Close::Code(0));
             self.establish(now, mesh, link);
@@ -310,7 +314,7 @@ impl Peering {
         tracing::info!(peer = mesh.label(peer), %address, direction = ?link.direction, "control link established");
         self.neighbours.dialer.linked(now, link.target.as_ref(), peer);
         mesh.gossip_mut().link_up(now, peer, link.key);
-        mesh.gossip_mut().link_rtt(now, peer, link.rtt());
+        mesh.gossip_mut().link_rtt(now, peer, link.min_rtt());
         link.begin();
         self.links.insert(now, link, self.neighbours.peer_connected(peer));
         // Not rewritten when a link closes, so that an isolated node still has peers to dial after a restart.

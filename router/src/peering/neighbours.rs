@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Event;
@@ -19,8 +19,14 @@ use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
 use crate::random::{self, jitter};
 
-/// The pause between reviews under overload, as a multiple of gossip's backoff.
-const REVIEW_BACKOFF_FACTOR: u32 = 10;
+/// How long after an overload reviews resume, as a multiple of gossip's backoff.
+const REVIEW_BACKOFF_FACTOR: u32 = 3;
+
+/// The longest pause between reviews, in the same unit.
+const MAX_REVIEW_BACKOFF_FACTOR: u32 = 30;
+
+/// The peers of a redirect are dialled this far apart until one accepts, as in Happy Eyeballs (RFC 8305).
+const REDIRECT_STAGGER: Duration = Duration::from_millis(750);
 
 pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
@@ -86,8 +92,10 @@ impl Neighbours {
             self.discover(now, mesh);
         }
         // An overloaded node that is connected keeps its links, since each new one costs a handshake and a sync.
-        let factor = if links.len() >= MIN_LINKS { REVIEW_BACKOFF_FACTOR } else { 0 };
-        self.review_after = self.reviewed_at + mesh.gossip().backoff() * factor;
+        let backoff = mesh.gossip().backoff();
+        let resume =
+            (now + backoff * REVIEW_BACKOFF_FACTOR).min(self.reviewed_at + backoff * MAX_REVIEW_BACKOFF_FACTOR);
+        self.review_after = if links.len() >= MIN_LINKS { self.review_after.max(resume) } else { now };
         if now < self.choice.poll_timeout().max(self.review_after) {
             return None;
         }
@@ -176,8 +184,9 @@ impl Neighbours {
             // A node in the target's partition already knows the other peers.
             if is_partitioned && mesh.config().discovery {
                 let others = referral.0.iter().filter(|(peer, _)| *peer != mesh.me());
-                let others = others.map(|(peer, endpoints)| (*peer, self.without_own(endpoints))).collect();
-                self.dialer.refer(now, others);
+                for (turn, (peer, endpoints)) in (0..).zip(others) {
+                    self.dialer.refer(now + REDIRECT_STAGGER * turn, vec![(*peer, self.without_own(endpoints))]);
+                }
             }
             mesh.events().record(EventKind::SentElsewhere { target: target.clone(), by: *by }, &target, &reason);
         } else if self.dialer.failed(now + mesh.gossip().backoff(), key, &reason, links.is_empty(), jitter()) {

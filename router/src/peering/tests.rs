@@ -58,12 +58,14 @@ impl Host {
         }
         self.peering.poll_activity(now, mesh.gossip_mut());
         mesh.gossip_mut().handle_timeout(now);
-        while let Some(event) = mesh.gossip_mut().poll_event() {
-            if let Event::Message { from, payload, .. } = event {
-                self.peering.handle_message(now, mesh, from, &payload);
+        while let Some(event) = self.mesh.gossip_mut().poll_event() {
+            if let Event::Changed { origin, .. } = event {
+                self.mesh.reload_record(origin);
+            } else if let Event::Message { from, payload, .. } = event {
+                self.peering.handle_message(now, &mut self.mesh.writer(), from, &payload);
             }
         }
-        self.peering.transmit(now, mesh);
+        self.peering.transmit(now, &mut self.mesh.writer());
         self.outputs.extend(std::iter::from_fn(|| self.peering.poll_output()));
     }
 }

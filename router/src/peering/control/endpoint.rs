@@ -1,7 +1,7 @@
 //! Dials and accepts control links.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,9 @@ const RETRY_ABOVE: usize = 16;
 /// Pending handshakes at which new connections are refused.
 const REFUSE_ABOVE: usize = 64;
 
+/// Replaces [`REFUSE_ABOVE`] on a node that is short of CPU. More handshakes would only time out together.
+const REFUSE_ABOVE_OVERLOADED: usize = 24;
+
 /// Allows a retransmission or two on a slow, lossy path, and keeps a stalling endpoint from delaying the peer's other
 /// endpoints longer than a dead one would.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,6 +46,7 @@ struct Shared {
     events: mpsc::Sender<LinkEvent>,
     next_link: AtomicU64,
     in_admission: AtomicUsize,
+    is_overloaded: AtomicBool,
     refused: RejectionCounters,
     callers: Mutex<RejectionLog>,
 }
@@ -79,6 +83,7 @@ impl ControlEndpoint {
             events,
             next_link: AtomicU64::new(1),
             in_admission: AtomicUsize::new(0),
+            is_overloaded: AtomicBool::new(false),
             refused: RejectionCounters::default(),
             callers: Mutex::default(),
         });
@@ -115,6 +120,11 @@ impl ControlEndpoint {
     /// Replaces the secrets used to authenticate new links.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared.local.secrets.store(Arc::new(secrets));
+    }
+
+    /// Starts or stops shedding inbound handshakes.
+    pub(crate) fn set_overloaded(&self, is_overloaded: bool) {
+        self.shared.is_overloaded.store(is_overloaded, Ordering::Relaxed);
     }
 
     /// Whether this secret is still accepted.
@@ -232,7 +242,8 @@ async fn resolve(target: &TargetKey) -> Result<Vec<SocketAddr>, LinkError> {
 async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
     while let Some(incoming) = endpoint.accept().await {
         let waiting = shared.in_admission.load(Ordering::Relaxed);
-        if waiting >= REFUSE_ABOVE {
+        let limit = if shared.is_overloaded.load(Ordering::Relaxed) { REFUSE_ABOVE_OVERLOADED } else { REFUSE_ABOVE };
+        if waiting >= limit {
             incoming.refuse();
         } else if waiting >= RETRY_ABOVE && incoming.may_retry() && !incoming.remote_address_validated() {
             // Fails only if the address is already validated.

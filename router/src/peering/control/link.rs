@@ -304,6 +304,11 @@ impl LinkSender {
         self.connection.rtt()
     }
 
+    /// The lowest round-trip time so far, which is least distorted by load.
+    pub(crate) fn min_rtt(&self) -> Duration {
+        self.connection.stats().path.min_rtt
+    }
+
     /// The number of received QUIC frames that show the peer to be alive.
     pub fn heard(&self) -> u64 {
         let received = self.connection.stats().frame_rx;

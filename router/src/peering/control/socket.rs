@@ -23,6 +23,9 @@ const QUEUE_DATAGRAMS: usize = 1024;
 /// Covers jumbo frames.
 const MAX_DATAGRAM_BYTES: usize = 9216;
 
+/// Datagrams per system call (UDP GSO). quinn uses no more.
+const MAX_SEGMENTS: usize = 10;
+
 /// The queue from the inbound thread to quinn.
 #[derive(Default)]
 pub struct ControlQueue {
@@ -156,6 +159,10 @@ impl AsyncUdpSocket for SharedSocket {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.socket.local_address())
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        MAX_SEGMENTS
     }
 
     /// The tunnel sets "don't fragment" on the shared socket.

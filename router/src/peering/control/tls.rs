@@ -23,8 +23,8 @@ use super::reset;
 /// The ALPN identifier. Other QUIC protocols and versions fail in the handshake.
 const PROTOCOL_NAME: &[u8] = b"meshwork/1";
 
-/// QUIC idle timeout. Gossip routes around a silent link well before it expires.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// QUIC idle timeout. Gossip closes a silent link earlier: after 10 s, or up to 25 s under overload.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first retransmission follows after three times this. With the default of 333 ms, nodes that start together would
 /// wait a full second for one that is slightly late.
@@ -95,6 +95,8 @@ fn transport() -> TransportConfig {
         .send_window(u64::from(RECEIVE_WINDOW))
         .datagram_receive_buffer_size(Some(64 * 1024))
         .datagram_send_buffer_size(64 * 1024)
+        // The probes would cost as many packets as the handshake, and most frames are small.
+        .mtu_discovery_config(None)
         .initial_rtt(INITIAL_RTT)
         .ack_frequency_config(Some(acknowledgements()))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT.as_millis() as u32))));
