@@ -74,8 +74,8 @@ const MAX_BLOCKS_LOG2: u8 = 14;
 /// The prefix length of the smallest usable IPv4 range.
 const MAX_RANGE4: u8 = 28;
 
-/// The prefix length of the smallest IPv6 range. The next 64 bits identify each node's /112.
-pub(crate) const MAX_RANGE6: u8 = 48;
+/// The prefix length of the smallest IPv6 range. It leaves 48 bits to identify each node's /112.
+pub(crate) const MAX_RANGE6: u8 = 64;
 
 /// The highest valid sequence number in the reuse queue. It is never reached and leaves room for successors.
 const MAX_SEQUENCE: u64 = u64::MAX / 2;

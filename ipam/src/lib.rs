@@ -39,7 +39,7 @@ mod status;
 mod transfer;
 mod view;
 
-pub use self::alloc::lease::{Claim, Lease, LeaseError, LeaseRequest, NODE_SANDBOX};
+pub use self::alloc::lease::{Claim, Lease, LeaseError, LeaseRequest, NODE_SANDBOX, PodFamilies};
 pub use self::alloc::leases::Leases;
 pub use self::alloc::origin::{BootId, Origin, SeenNamespace};
 pub use self::alloc::pools::{PoolError, Pools};

@@ -203,12 +203,13 @@ impl PendingAttachment<'_> {
     }
 }
 
-/// Drops the IPv6 resolvers that cannot answer, because the pod has no IPv6 or the host has lost the address.
+/// Drops the resolvers that cannot answer, because the pod lacks their family or the host has lost the IPv6 address.
 fn retain_reachable(resolvers: &mut Vec<IpAddr>, pod: &[IpAddr], host: &mut Netlink) -> Result<(), AttachError> {
     let pod_has_ipv6 = pod.iter().any(IpAddr::is_ipv6);
     let assigned = host.all_addresses().context("list the host's addresses")?;
     let is_assigned = |resolver: &IpAddr| assigned.iter().any(|(_, address)| address.net.addr() == *resolver);
-    resolvers.retain(|resolver| resolver.is_ipv4() || (pod_has_ipv6 && is_assigned(resolver)));
+    let pod_has_ipv4 = pod.iter().any(IpAddr::is_ipv4);
+    resolvers.retain(|resolver| if resolver.is_ipv4() { pod_has_ipv4 } else { pod_has_ipv6 && is_assigned(resolver) });
     Ok(())
 }
 

@@ -38,6 +38,29 @@ pub struct LeaseRequest {
     pub origin: Origin,
 }
 
+/// The IP families of new pods. The node's own lease always has both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PodFamilies {
+    /// IPv4 and IPv6.
+    Dual,
+    /// Only IPv4.
+    Ipv4,
+    /// Only IPv6.
+    Ipv6,
+}
+
+impl PodFamilies {
+    /// Whether the lease includes this address. One that the request asks for is never left out.
+    pub(crate) fn include(self, request: &LeaseRequest, address: IpAddr) -> bool {
+        match (self, address) {
+            _ if request.sandbox == NODE_SANDBOX => true,
+            (Self::Ipv4, IpAddr::V6(_)) => matches!(request.claim, Some(Claim::InUse { ipv6: Some(_) })),
+            (Self::Ipv6, IpAddr::V4(_)) => request.wished.is_some() || request.pool.is_some(),
+            _ => true,
+        }
+    }
+}
+
 /// Why a sandbox is entitled to the requested address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {

@@ -166,7 +166,9 @@ fn choose_lease(
         range: view.space.own6().used().to_string(),
         reason: "every IPv6 address of this node is in use".to_owned(),
     })?;
-    Ok(Some(request.lease(vec![ipv4.into(), ipv6.into()])))
+    let mut addresses = vec![ipv4.into(), ipv6.into()];
+    addresses.retain(|address| view.space.families().include(request, *address));
+    Ok(Some(request.lease(addresses)))
 }
 
 /// Stores and publishes a lease unless it is unchanged.

@@ -1,7 +1,8 @@
 //! Per-node IPv6 prefixes, derived from peer IDs without coordination.
 //!
-//! Two IDs collide with probability 2^-64, or if keys are generated for that purpose. Each ID therefore has several
-//! candidate prefixes. The lower ID keeps a contested prefix, and the other node moves to its next candidate.
+//! Two IDs collide with probability 2^-64 in a /48 and 2^-48 in a /64, or if keys are generated for that purpose.
+//! Each ID therefore has several candidate prefixes.
+//! The lower ID keeps a contested prefix, and the other node moves to its next candidate.
 //!
 //! A node advertises its choice through the overlay address in its signed record. Peers thus agree without knowing all
 //! members, membership changes move no prefix, and a node can advertise only its own candidates.
@@ -24,7 +25,7 @@ const CHOICES: u8 = 8;
 /// The prefix of each member that has one.
 pub type Prefixes6 = BTreeMap<PeerId, Ipv6Net>;
 
-/// A peer's default /112: the first 48 bits of `range`, followed by 64 bits of the SHA-256 of its ID.
+/// A peer's default /112: `range`, followed by up to 64 bits of the SHA-256 of its ID.
 #[must_use]
 pub fn node_prefix6(range: Ipv6Net, peer: PeerId) -> Ipv6Net {
     derive_prefix(range, peer, 0)
@@ -33,7 +34,8 @@ pub fn node_prefix6(range: Ipv6Net, peer: PeerId) -> Ipv6Net {
 fn derive_prefix(range: Ipv6Net, peer: PeerId, choice: u8) -> Ipv6Net {
     let mut hashed = peer.0.to_vec();
     hashed.extend((choice > 0).then_some(choice));
-    let address = u128::from(range.network()) | u128::from(hash64(&hashed)) << 16;
+    let node_bits = (u128::from(hash64(&hashed)) << 16) & u128::from(range.hostmask());
+    let address = u128::from(range.network()) | node_bits;
     Ipv6Net::new(Ipv6Addr::from(address), 112).expect("112 is a prefix length")
 }
 
@@ -107,8 +109,8 @@ impl OwnPrefixes {
     }
 }
 
-/// The prefix that each member advertises. A member's range counts only if it is a /48 that is disjoint from `local`,
-/// because any other would let it choose another node's prefix.
+/// The prefix that each member advertises. A member's range counts only if it is a /64 or larger and disjoint from
+/// `local`, because any other would let it choose another node's prefix.
 ///
 /// A member that is unchanged from `before` keeps its prefix in `known`, which saves the hashing.
 pub(crate) fn advertised_prefixes(
@@ -118,7 +120,7 @@ pub(crate) fn advertised_prefixes(
     known: &Prefixes6,
 ) -> Prefixes6 {
     let is_valid =
-        |range: &Ipv6Net| range.prefix_len() == MAX_RANGE6 && !local.contains(range) && !range.contains(&local);
+        |range: &Ipv6Net| range.prefix_len() <= MAX_RANGE6 && !local.contains(range) && !range.contains(&local);
     let range = |member: &Member| member.ranges.map(|ranges| ranges.v6).filter(is_valid).unwrap_or(local);
     let prefix = |peer: PeerId, member: &Member| {
         let is_unchanged = before.get(&peer).is_some_and(|old| (old.ranges, old.own6) == (member.ranges, member.own6));
@@ -142,6 +144,13 @@ mod tests {
         let prefix = node_prefix6(range(), PeerId([1; 16]));
         assert!(range().contains(&prefix));
         insta::assert_snapshot!(prefix, @"fd4d:6573:6877:cc8c:d41c:ef90:7c4d:0/112");
+    }
+
+    #[test]
+    fn prefixes_stay_inside_smaller_ranges() {
+        let prefix = |range: &str| node_prefix6(range.parse().unwrap(), PeerId([1; 16])).to_string();
+        assert_eq!(prefix("fd00:10:244:100::/56"), "fd00:10:244:18c:d41c:ef90:7c4d:0/112");
+        assert_eq!(prefix("fd00:10:244:1::/64"), "fd00:10:244:1:d41c:ef90:7c4d:0/112");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use meshwork_wire::record::PodKey;
 use tracing::warn;
 
 use crate::alloc::free_list::FreeList;
-use crate::alloc::lease::Lease;
+use crate::alloc::lease::{Lease, PodFamilies};
 use crate::alloc::pools::Pools;
 use crate::alloc::prefix6::{OwnPrefixes, Prefixes6};
 use crate::config::Config;
@@ -28,6 +28,7 @@ pub(crate) struct AddressSpace {
     own6: OwnPrefixes,
     prefixes6: Arc<Prefixes6>,
     pools: Pools,
+    families: PodFamilies,
     free4: FreeList,
     free6: FreeList,
     holders: BTreeMap<IpAddr, PodKey>,
@@ -49,6 +50,7 @@ impl AddressSpace {
             own6: OwnPrefixes::new(config.range6, me, leased),
             prefixes6: Arc::default(),
             pools: Pools::default(),
+            families: PodFamilies::Dual,
             free4: FreeList::default(),
             free6: FreeList::default(),
             holders: BTreeMap::new(),
@@ -56,6 +58,14 @@ impl AddressSpace {
             contested: IntervalSet::default(),
             quarantined: BTreeSet::new(),
         }
+    }
+
+    pub(crate) fn set_families(&mut self, families: PodFamilies) {
+        self.families = families;
+    }
+
+    pub(crate) fn families(&self) -> PodFamilies {
+        self.families
     }
 
     /// Takes effect at the next rebuild.

@@ -154,6 +154,11 @@ impl Ipam {
         Ok(ipam)
     }
 
+    /// Sets the IP families of new pods. Existing leases keep their addresses.
+    pub fn set_pod_families(&mut self, families: crate::PodFamilies) {
+        self.space.set_families(families);
+    }
+
     /// Sets the recovery mode, which is [`RecoveryMode::Strict`] until then. Call it at startup.
     pub fn set_recovery_mode(&mut self, mode: RecoveryMode) {
         self.mode = mode;

@@ -14,8 +14,11 @@ pub const MAX_TRUSTED_SUBNETS: usize = 32;
 /// A unique local prefix that spells "meshw" (`6d 65 73 68 77`).
 pub const DEFAULT_RANGE6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd4d, 0x6573, 0x6877, 0, 0, 0, 0, 0), 48);
 
-/// 64 bits of a hash of the peer id lie between the range and a node's /112.
+/// The largest IPv6 range. A hash of the peer id fills the bits between the range and a node's /112.
 pub const RANGE6_PREFIX: u8 = 48;
+
+/// The smallest IPv6 range, which leaves 48 bits for the hash.
+pub const MAX_RANGE6_PREFIX: u8 = 64;
 
 /// Smaller ranges have too few addresses to split among nodes.
 pub const MAX_RANGE4_PREFIX: u8 = 28;

@@ -6,7 +6,7 @@ use clap::{Args, Parser, ValueEnum};
 use ipnet::IpNet;
 use meshwork_logging::LogFormat;
 
-use super::{ConfigError, Flags, NodeEncryption, RecoverySettings, help};
+use super::{ConfigError, Flags, NodeEncryption, PodSettings, RecoverySettings, help};
 
 /// The list is rewritten with every change of the guard rules.
 const MAX_ALLOWED_SOURCES: usize = 1024;
@@ -26,6 +26,9 @@ pub struct Settings {
     /// Settings for the host's firewall.
     #[command(flatten)]
     pub host: HostSettings,
+    /// Settings for pod addresses.
+    #[command(flatten)]
+    pub pods: PodSettings,
     /// Settings for IPAM recovery.
     #[command(flatten)]
     pub recovery: RecoverySettings,

@@ -8,6 +8,7 @@ mod flags;
 mod help;
 mod host;
 mod node_encryption;
+mod pods;
 mod recovery;
 mod resolve;
 mod ring_start;
@@ -25,6 +26,7 @@ pub use dns::is_for_dns;
 pub use flags::{Flags, meaningless_variables};
 pub use host::{HostFirewall, HostForwarding, HostSettings, Settings};
 pub(crate) use node_encryption::{ExemptPort, NodeEncryption};
+pub use pods::PodSettings;
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
 
@@ -252,10 +254,10 @@ fn ranges(given: &[IpNet]) -> Result<(Ipv4Net, Ipv6Net), ConfigError> {
         let message = format!("invalid range {range4}; the IPv4 prefix length must be 8 to {MAX_RANGE4_PREFIX}");
         return Err(ConfigError::value(SETTING, message));
     }
-    if range6.prefix_len() != RANGE6_PREFIX {
+    if !(RANGE6_PREFIX..=MAX_RANGE6_PREFIX).contains(&range6.prefix_len()) {
         return Err(ConfigError::value(
             SETTING,
-            format!("invalid range {range6}; an IPv6 range must be a /{RANGE6_PREFIX}"),
+            format!("invalid range {range6}; the IPv6 prefix length must be {RANGE6_PREFIX} to {MAX_RANGE6_PREFIX}"),
         ));
     }
     Ok((range4, range6))
@@ -328,8 +330,8 @@ mod tests {
     fn ranges_are_one_per_family_and_without_host_bits() {
         let parse = |text: &str| text.parse::<IpNet>().expect("a prefix");
         assert_eq!(ranges(&[]).expect("defaults"), (DEFAULT_RANGE4, DEFAULT_RANGE6));
-        assert!(ranges(&[parse("10.0.0.0/8")]).is_ok());
-        for bad in ["10.0.0.1/8", "10.0.0.0/30", "0.0.0.0/0", "fd00::/64"] {
+        assert!(ranges(&[parse("10.0.0.0/8"), parse("fd00::/64")]).is_ok());
+        for bad in ["10.0.0.1/8", "10.0.0.0/30", "0.0.0.0/0", "fd00::/65", "fd00::/47"] {
             assert!(ranges(&[parse(bad)]).is_err(), "{bad}");
         }
         assert!(ranges(&[parse("10.0.0.0/8"), parse("11.0.0.0/8")]).is_err());

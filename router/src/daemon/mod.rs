@@ -43,8 +43,8 @@ use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, ListenerState, Services, StreamSlots};
 use crate::config::{
-    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, RecoverySettings, RingStart, Settings, Takeover,
-    meaningless_variables,
+    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart, Settings,
+    Takeover, meaningless_variables,
 };
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::guard;
@@ -79,7 +79,7 @@ pub fn main(flags: Flags) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError`] names the cause and the remedy.
-pub fn main_with(Settings { flags, log_format, host, recovery }: Settings) -> Result<(), StartError> {
+pub fn main_with(Settings { flags, log_format, host, pods, recovery }: Settings) -> Result<(), StartError> {
     host.validate()?;
     let is_idle = flags.idle;
     let mut config = flags.resolve(&host_name())?;
@@ -110,7 +110,7 @@ pub fn main_with(Settings { flags, log_format, host, recovery }: Settings) -> Re
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &recovery), log))
+    runtime.block_on(run(config, (&host, &pods, &recovery), log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -167,7 +167,11 @@ struct Ports {
     path: SocketPath,
 }
 
-async fn run(config: Config, settings: (&HostSettings, &RecoverySettings), log: LogFilter) -> Result<(), StartError> {
+async fn run(
+    config: Config,
+    settings: (&HostSettings, &PodSettings, &RecoverySettings),
+    log: LogFilter,
+) -> Result<(), StartError> {
     let Opened { host, mut ports, signals } = open(&config).await?;
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
@@ -231,7 +235,7 @@ async fn run(config: Config, settings: (&HostSettings, &RecoverySettings), log: 
 /// Creates the TUN device and starts all threads and sockets, the datapath first.
 async fn assemble(
     config: Arc<Config>,
-    (settings, recovery): (&HostSettings, &RecoverySettings),
+    (settings, pods, recovery): (&HostSettings, &PodSettings, &RecoverySettings),
     host: Host,
     carrier: Carrier,
     (seek, groups): (SeekRelays, Option<MulticastConfig>),
@@ -243,6 +247,7 @@ async fn assemble(
     let mtu = config.mtu.unwrap_or_else(|| underlay.pod_mtu());
     let mut ipam = restore(&config, &host)?;
     refuse_overlap(&underlay, &ipam)?;
+    pods.apply(&mut ipam);
     recovery.apply(&mut ipam);
     ipam.keep_apart(config.pools.clone());
     // Must precede reconciliation: routes may be the only trace of leases that the disk has lost.

@@ -7,6 +7,7 @@
 mod support;
 
 mod addresses;
+mod families;
 mod kills;
 mod ownership;
 mod rolled_back;
