@@ -78,6 +78,8 @@ rules:
 - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch] }
 # Check that pod addresses do not overlap the Service CIDRs.
 - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list] }
+# Adopt the cluster's pod CIDR.
+- { apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy, kubeadm-config], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -129,6 +131,7 @@ metadata:
 rules:
 - { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

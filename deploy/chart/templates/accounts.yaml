@@ -36,6 +36,8 @@ rules:
 {{- end }}
 # Check that pod addresses do not overlap the Service CIDRs.
 - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list] }
+# Adopt the cluster's pod CIDR.
+- { apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy, kubeadm-config], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -55,6 +57,7 @@ metadata:
 rules:
 - { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -3,22 +3,24 @@
 //! The daemon proposes a new ring or, once it has one, its current ring. The first proposal wins for as long as a Node that
 //! holds it exists. Bootstrap therefore survives the loss of the first node, or the replacement of all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Read;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client};
+use meshwork_pod_network::PodNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ClusterError, has_code};
-use crate::flags::NodeArgs;
+use crate::flags::ElectArgs;
+use crate::pod_network::{self, NETWORK_KEY};
 
 /// The ConfigMap, which the manifest creates empty.
 pub(crate) const RING: &str = "meshwork-ring";
 
-/// Its only key.
-const KEY: &str = "entry";
+/// The key of the election result.
+pub(crate) const ENTRY_KEY: &str = "entry";
 
 /// Size limit of a proposal, which is typically a few hundred bytes.
 const MAX_PROPOSAL_BYTES: u64 = 4096;
@@ -55,22 +57,29 @@ enum Verdict {
 const MAX_HOLDERS: usize = 16;
 
 /// Reads a proposal and prints the winning entry.
-pub(crate) async fn answer(client: Client, place: &NodeArgs) -> Result<(), ClusterError> {
+pub(crate) async fn answer(client: Client, ElectArgs { place, state_dir }: &ElectArgs) -> Result<(), ClusterError> {
     let mut proposal = String::new();
     std::io::stdin().take(MAX_PROPOSAL_BYTES).read_to_string(&mut proposal)?;
     let proposal = parse::<Entry>(&proposal)?;
     let nodes = Nodes { api: Api::all(client.clone()) };
     let own = nodes.uid(&place.node).await?;
-    let first = agree(&Api::namespaced(client, &place.namespace), &nodes, &proposal, &own).await?;
+    let network = pod_network::in_use(state_dir)?;
+    let first = agree(&Api::namespaced(client, &place.namespace), &nodes, &proposal, &own, network.as_ref()).await?;
     println!("{}", print(&first)?);
     Ok(())
 }
 
-async fn agree(maps: &Api<ConfigMap>, nodes: &Nodes, proposal: &Entry, own: &str) -> Result<Entry, ClusterError> {
+async fn agree(
+    maps: &Api<ConfigMap>,
+    nodes: &Nodes,
+    proposal: &Entry,
+    own: &str,
+    network: Option<&PodNetwork>,
+) -> Result<Entry, ClusterError> {
     loop {
         let found = maps.get(RING).await.map_err(ClusterError::request("get ConfigMap meshwork-ring"))?;
         let stored =
-            found.data.as_ref().and_then(|data| data.get(KEY)).map(|text| parse::<Record>(text)).transpose()?;
+            found.data.as_ref().and_then(|data| data.get(ENTRY_KEY)).map(|text| parse::<Record>(text)).transpose()?;
         let own_alone = BTreeSet::from([own.to_owned()]);
         let next = match stored {
             None => Record { entry: proposal.clone(), holders: own_alone },
@@ -91,7 +100,7 @@ async fn agree(maps: &Api<ConfigMap>, nodes: &Nodes, proposal: &Entry, own: &str
             }
         };
         // Compare-and-swap on the resource version: a concurrent write causes a 409.
-        match maps.replace(RING, &PostParams::default(), &object(found, &next)?).await {
+        match maps.replace(RING, &PostParams::default(), &object(found, &next, network)?).await {
             Err(error) if has_code(&error, 409) => {}
             written => drop(written.map_err(ClusterError::request("update ConfigMap meshwork-ring"))?),
         }
@@ -130,8 +139,13 @@ impl Nodes {
     }
 }
 
-fn object(mut object: ConfigMap, record: &Record) -> Result<ConfigMap, ClusterError> {
-    object.data = Some(BTreeMap::from([(KEY.to_owned(), print(record)?)]));
+fn object(mut object: ConfigMap, record: &Record, network: Option<&PodNetwork>) -> Result<ConfigMap, ClusterError> {
+    let data = object.data.get_or_insert_default();
+    data.insert(ENTRY_KEY.to_owned(), print(record)?);
+    // Restore both keys of an emptied ConfigMap: an entry alone denotes a mesh with the daemon's default ranges.
+    if let Some(network) = network {
+        data.entry(NETWORK_KEY.to_owned()).or_insert(print(network)?);
+    }
     Ok(object)
 }
 

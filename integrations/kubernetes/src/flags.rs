@@ -46,7 +46,7 @@ pub(crate) enum Command {
     /// Write meshd's secret and settings, and install the CNI plugin (run before meshd starts)
     Prepare(PrepareArgs),
     /// Bootstrap the IPAM ring: read a proposal from standard input and print the elected entry
-    Elect(NodeArgs),
+    Elect(ElectArgs),
     /// Continuously synchronize peers, node status and Services between meshd and Kubernetes
     Follow(FollowArgs),
     /// Hand over this node's address blocks if the Node is being deleted (run before meshd stops)
@@ -86,6 +86,16 @@ pub(crate) struct PrepareArgs {
     /// Output path of the file for meshd --config
     #[arg(long, env = "MESHD_CONFIG", value_name = "FILE", default_value = "/run/meshwork/node.toml")]
     pub(crate) settings: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ElectArgs {
+    #[command(flatten)]
+    pub(crate) place: NodeArgs,
+
+    /// State directory of the daemon
+    #[arg(long, env = "MESHD_STATE_DIR", value_name = "DIRECTORY", default_value = "/var/lib/meshwork")]
+    pub(crate) state_dir: PathBuf,
 }
 
 #[derive(Debug, Args)]

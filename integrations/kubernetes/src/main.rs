@@ -5,6 +5,7 @@
 //! repeat each step.
 //!
 //! - [`prepare`]: writes the secret and settings, and installs the CNI plugin
+//! - [`pod_network`]: agrees on the pod ranges and IP families
 //! - [`elect`]: bootstraps the IPAM ring
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
 //! - [`services`]: exports and imports Services
@@ -18,6 +19,7 @@ mod files;
 mod flags;
 mod leave;
 mod network;
+mod pod_network;
 mod prepare;
 mod reconcile;
 mod secret;
@@ -59,7 +61,7 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
     runtime.block_on(async {
         match flags.command {
             Command::Prepare(args) => prepare::prepare(&connect(server()?).await?, &args).await,
-            Command::Elect(place) => elect::answer(connect(server()?).await?.client, &place).await,
+            Command::Elect(args) => elect::answer(connect(server()?).await?.client, &args).await,
             Command::Follow(args) => {
                 reconcile::run(connect(server()?).await?.client, Monitor::new(&server()?), args).await
             }

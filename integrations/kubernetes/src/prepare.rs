@@ -5,20 +5,22 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Node, Secret as SecretObject};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client};
 use meshwork_identity::{Invitation, Secret};
 use meshwork_kubernetes::{Connection, DiskCache};
+use meshwork_pod_network::Family;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::error::{ClusterError, has_code};
 use crate::files::{PRIVATE, PROGRAM, PUBLIC, put, remove};
 use crate::flags::{NodeArgs, PrepareArgs};
-use crate::network;
 use crate::secret::{self, Secrets};
+use crate::{network, pod_network};
 
 /// File name of the primary secret.
 const USED: &str = "secret";
@@ -53,6 +55,9 @@ struct Settings {
     node_uid: String,
     service_range: Vec<String>,
     secret_file: Vec<PathBuf>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ipam_range: Vec<IpNet>,
+    ip_family: Option<Family>,
     #[serde(flatten)]
     joined: Option<Joined>,
 }
@@ -62,15 +67,13 @@ struct Settings {
 #[serde(rename_all = "kebab-case")]
 struct Joined {
     peer: Vec<String>,
-    ipam_range: Vec<String>,
     /// The mesh already has a ring, so this cluster must not bootstrap one.
     ipam_init: &'static str,
 }
 
 impl From<Invitation> for Joined {
     fn from(invitation: Invitation) -> Self {
-        let ipam_range = invitation.ranges.iter().map(ToString::to_string).collect();
-        Self { peer: invitation.members, ipam_range, ipam_init: "join" }
+        Self { peer: invitation.members, ipam_init: "join" }
     }
 }
 
@@ -125,12 +128,16 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
     let secrets = secret::of_cluster(client.clone(), &place.namespace, &args.state_dir.join(USED)).await?;
     let revision = revision(&client, place).await?;
     let cluster_uid = cluster_uid(client.clone()).await?;
+    let (service_range, invitation) = (service_ranges(client.clone()).await?, secrets.invitation.as_ref());
+    let network = pod_network::agree(&client, args, &service_range, invitation).await?;
     let settings = Settings {
         nickname: place.node.clone(),
         cluster: cluster_name(&cluster_uid),
         cluster_uid,
         node_uid: node_uid(&client, place).await?,
-        service_range: service_ranges(client).await?,
+        service_range,
+        ipam_range: invitation.map_or(network.ranges, |invitation| invitation.ranges.clone()),
+        ip_family: network.family,
         // After all requests, so that an outage leaves the files that the cached settings refer to.
         secret_file: write_secrets(&secrets, &args.state_dir)?,
         joined: secrets.invitation.map(Joined::from),
@@ -206,6 +213,8 @@ mod tests {
             node_uid: "u".into(),
             service_range: vec!["10.96.0.0/16".into()],
             secret_file: vec!["/s".into()],
+            ipam_range: Vec::new(),
+            ip_family: None,
             joined: None,
         };
         let text = toml::to_string(&settings).unwrap();
@@ -214,8 +223,11 @@ mod tests {
             "nickname = \"n1\"\ncluster = \"k8s-1\"\ncluster-uid = \"1\"\nnode-uid = \"u\"\nservice-range = [\"10.96.0.0/16\"]\nsecret-file = [\"/s\"]\n"
         );
         let invitation = Invitation::parse(&format!("meshwork+{}+192.0.2.1+10.48.0.0/12", "a5".repeat(32))).unwrap();
-        let joining = toml::to_string(&Settings { joined: Some(invitation.into()), ..settings }).unwrap();
-        let added = "peer = [\"192.0.2.1\"]\nipam-range = [\"10.48.0.0/12\"]\nipam-init = \"join\"\n";
+        let (ipam_range, ip_family) = (invitation.ranges.clone(), Some(Family::Ipv4));
+        let joining =
+            toml::to_string(&Settings { ipam_range, ip_family, joined: Some(invitation.into()), ..settings }).unwrap();
+        let added =
+            "ipam-range = [\"10.48.0.0/12\"]\nip-family = \"ipv4\"\npeer = [\"192.0.2.1\"]\nipam-init = \"join\"\n";
         assert_eq!(joining, text + added);
     }
 }

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, bail};
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::install::{Installation, Step};
 use meshwork_api::model::DEFAULT_RANGE4;
+use meshwork_pod_network::{CONFIG_MAPS, ClusterNetworks, SYSTEM_NAMESPACE, controller_manager_pod};
 use serde_json::Value;
 
 use super::{Invocation, NodePod, is_ready};
@@ -17,18 +18,18 @@ const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
 const MIN_KERNEL: (u32, u32) = (5, 14);
 
 /// The pod CIDR in the daemon's flags. No other flag affects the preflight check.
-pub(super) fn range(flags: &[String]) -> anyhow::Result<Ipv4Net> {
+pub(super) fn range(flags: &[String]) -> anyhow::Result<Option<Ipv4Net>> {
     match flags {
-        [] => Ok(DEFAULT_RANGE4),
+        [] => Ok(None),
         [flag, range] if flag == "--ipam-range" => {
-            range.parse().with_context(|| format!("{range} is not an IPv4 CIDR"))
+            range.parse().map(Some).with_context(|| format!("{range} is not an IPv4 CIDR"))
         }
         _ => bail!("the cluster check accepts only the daemon flag `--ipam-range CIDR`"),
     }
 }
 
 /// Checks the cluster, and runs the host check on each node with a ready daemon.
-pub(super) fn check(invocation: &Invocation, range: Ipv4Net) -> anyhow::Result<Installation> {
+pub(super) fn check(invocation: &Invocation, range: Option<Ipv4Net>) -> anyhow::Result<Installation> {
     let nodes = invocation.list(&["nodes"])?;
     let daemon_sets = invocation.list(&["daemonsets", "-A", "-l", SELECTOR])?;
     if daemon_sets.is_empty() {
@@ -68,7 +69,7 @@ fn pod_failure(pod: &Value) -> Step {
     Step::wrong(format!("{}, {namespace}/{name}", text(&pod["spec"]["nodeName"])), why)
 }
 
-fn preflight(invocation: &Invocation, nodes: &[Value], range: Ipv4Net) -> anyhow::Result<Vec<Step>> {
+fn preflight(invocation: &Invocation, nodes: &[Value], range: Option<Ipv4Net>) -> anyhow::Result<Vec<Step>> {
     let allowed =
         invocation.kubectl().args(["auth", "can-i", "create", "clusterrolebindings"]).output()?.status.success();
     let permissions = if allowed {
@@ -76,9 +77,14 @@ fn preflight(invocation: &Invocation, nodes: &[Value], range: Ipv4Net) -> anyhow
     } else {
         Err("you cannot create ClusterRoleBindings; ask a cluster administrator")
     };
-    let mut steps = vec![Step::of("permissions", permissions)];
-    steps.extend(nodes.iter().map(|node| Step::of(text(&node["metadata"]["name"]), check_prerequisites(node, range))));
     let services = invocation.list(&["services", "-A"])?;
+    let (range, source) = match range {
+        Some(range) => (range, "--ipam-range".to_owned()),
+        None => predict_range(invocation, nodes, &services)?,
+    };
+    let pod_cidr = Step::of("pod CIDR", Ok::<_, String>(format!("{range} ({source})")));
+    let mut steps = vec![Step::of("permissions", permissions), pod_cidr];
+    steps.extend(nodes.iter().map(|node| Step::of(text(&node["metadata"]["name"]), check_prerequisites(node, range))));
     let taken = services.iter().find(|service| contains(range, &service["spec"]["clusterIP"]));
     steps.push(Step::of(
         "Services",
@@ -88,6 +94,25 @@ fn preflight(invocation: &Invocation, nodes: &[Value], range: Ipv4Net) -> anyhow
         },
     ));
     Ok(steps)
+}
+
+/// The IPv4 range that an installation without settings would choose, and its source.
+fn predict_range(invocation: &Invocation, nodes: &[Value], services: &[Value]) -> anyhow::Result<(Ipv4Net, String)> {
+    let named = |kind: &str, name: &str| {
+        invocation.list(&[kind, "-n", SYSTEM_NAMESPACE, &format!("--field-selector=metadata.name={name}")])
+    };
+    let mut networks = ClusterNetworks::default();
+    nodes.iter().for_each(|node| networks.add_node(node));
+    services.iter().for_each(|service| networks.add_service_range(text(&service["spec"]["clusterIP"])));
+    for name in CONFIG_MAPS {
+        named("configmaps", name)?.iter().for_each(|map| networks.add_config_map(map));
+    }
+    for name in nodes.iter().filter_map(controller_manager_pod) {
+        named("pods", &name)?.iter().for_each(|pod| networks.add_controller_manager(pod));
+    }
+    let network = networks.choose();
+    let ipv4 = network.ranges.iter().find_map(|range| if let IpNet::V4(range) = range { Some(*range) } else { None });
+    Ok((ipv4.unwrap_or(DEFAULT_RANGE4), network.source))
 }
 
 /// Checks the prerequisites that a Node object reveals.
@@ -192,7 +217,7 @@ mod tests {
 
     #[test]
     fn unmet_prerequisites_are_explained() {
-        let range = range(&[]).unwrap();
+        let range = DEFAULT_RANGE4;
         assert!(check_prerequisites(&node("6.1.0-13-amd64", "192.0.2.1", "False"), range).is_ok());
         for (node, reason) in [
             (node("5.10.0", "192.0.2.1", "False"), "5.14"),

@@ -14,5 +14,6 @@ mod tools;
 
 mod exported_services;
 mod installed;
+mod pod_network;
 mod policy_input;
 mod policy_sync;

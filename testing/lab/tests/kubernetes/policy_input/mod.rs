@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::server::ApiServer;
 use crate::tools;
 
-fn kubectl(host: &Host, api: &ApiServer, arguments: &[&str]) -> Output {
+pub(crate) fn kubectl(host: &Host, api: &ApiServer, arguments: &[&str]) -> Output {
     let mut command = host.namespace().command(tools::bin("kubernetes").join("kubectl")).unwrap();
     command.arg("--kubeconfig").arg(api.kubeconfig()).arg("--cache-dir").arg(host.directory().join("kubectl"));
     command.args(arguments).output().unwrap()
