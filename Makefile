@@ -22,7 +22,7 @@ NEXTEST = $(ROOT) true && MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo nextest 
 TESTS ?=
 
 .NOTPARALLEL:
-.PHONY: check docs test-build test-doc test-install test-names test-upgrade test-vm
+.PHONY: check conformance docs test-build test-doc test-install test-names test-upgrade test-vm
 .PHONY: setup build image deb demo test test-long test-k8s test-faults fuzz bench bench-micro bench-names scale lint clean
 
 setup:
@@ -97,6 +97,14 @@ test-names:
 test-k8s: test-build
 	@scripts/setup kubernetes
 	$(NEXTEST) --profile k8s --run-ignored all $(TESTS)
+
+# Runs upstream's network test suites on that cluster, or resumes a run; see docs/development/conformance.md. Not part of CI.
+CONFORMANCE ?=
+conformance: export MESHWORK_CONFORMANCE = $(CONFORMANCE)
+conformance: test-build
+	@scripts/setup conformance
+	mkdir -p .cache/conformance
+	$(NEXTEST) --profile conformance --run-ignored only --no-capture
 
 # Adds the long scenarios, and runs randomised tests with all their schedules.
 test-long: test-build

@@ -1,44 +1,28 @@
 //! A Kubernetes cluster. Its first host runs the control plane, and every host is a node.
 
-use std::fs;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
+use std::{fs, thread};
 
 use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::TIMEOUT;
+use super::kubeadm::{self, Networks};
 use super::node::{self, Node};
+use super::{TIMEOUT, images};
 use crate::server::ApiServer;
 use crate::tools;
-
-/// A cluster's Service ranges: 10.NUMBER.0.0/16 and an IPv6 range of the same size.
-#[derive(Clone, Copy)]
-pub(crate) struct Services(pub(crate) u8);
-
-/// The default of common installers.
-const USUAL: Services = Services(96);
-
-impl Services {
-    fn flag(self) -> String {
-        format!("--service-cluster-ip-range=10.{0}.0.0/16,fd00:{0}::/112", self.0)
-    }
-
-    /// Address of the cluster's name server.
-    pub(crate) fn names(self) -> String {
-        format!("10.{}.0.10", self.0)
-    }
-}
 
 pub(crate) struct Cluster<'a> {
     // Dropped first, so that nodes stop before the control plane.
     nodes: Vec<Node<'a>>,
     _control_plane: [Running; 2],
+    _resolver: Running,
     pub(crate) api: ApiServer,
     lab: &'a Lab,
     host: &'a Host,
-    services: Services,
+    networks: Networks,
     programs: PathBuf,
     kubectl: PathBuf,
     config: PathBuf,
@@ -47,11 +31,12 @@ pub(crate) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// Starts everything on the first hosts; its nodes have no network yet.
     pub(crate) fn start(lab: &'a Lab, nodes: u16) -> Self {
-        Self::start_on(lab, 1..=nodes, USUAL)
+        Self::start_on(lab, 1..=nodes, Networks::DUAL_STACK)
     }
 
     /// Like `start`, on these hosts.
-    pub(crate) fn start_on(lab: &'a Lab, nodes: RangeInclusive<u16>, services: Services) -> Self {
+    pub(crate) fn start_on(lab: &'a Lab, nodes: RangeInclusive<u16>, networks: Networks) -> Self {
+        let images = thread::spawn(images::all);
         let (host, programs) = (lab.host(*nodes.start()), tools::bin("kubernetes"));
         lab.hosts().iter().for_each(|host| drop(host.exec(["ip", "link", "set", "lo", "up"]).unwrap()));
         let address = host.underlay()[0].to_string();
@@ -65,7 +50,8 @@ impl<'a> Cluster<'a> {
             &[
                 "--authorization-mode=Node,RBAC".to_owned(),
                 "--kubelet-preferred-address-types=InternalIP".to_owned(),
-                services.flag(),
+                "--allow-privileged".to_owned(),
+                format!("--service-cluster-ip-range={}", networks.services),
             ],
             &tokens,
         );
@@ -77,16 +63,31 @@ impl<'a> Cluster<'a> {
             line.extend_from_slice(flags);
             host.namespace().spawn(line, &host.directory().join(format!("{name}.log"))).unwrap()
         };
-        let accounts = [
+        let controllers = [
+            "--allocate-node-cidrs".to_owned(),
+            format!("--cluster-cidr={}", networks.pods),
             format!("--service-account-private-key-file={}", api.account_key().display()),
             format!("--root-ca-file={}", api.certificate().display()),
         ];
-        let control_plane = [component("kube-controller-manager", &accounts), component("kube-scheduler", &[])];
-        let nodes = nodes.map(|number| Node::start(lab.host(number), &api, services, &programs)).collect();
+        let control_plane = [component("kube-controller-manager", &controllers), component("kube-scheduler", &[])];
+        images.join().unwrap();
+        let nodes = nodes.map(|number| Node::start(lab.host(number), &api, networks, &programs)).collect();
+        let _resolver = kubeadm::upstream_resolver(lab, host);
         let kubectl = programs.join("kubectl");
-        let cluster =
-            Self { nodes, _control_plane: control_plane, api, lab, host, services, programs, kubectl, config };
-        cluster.apply(&name_server(services));
+        let cluster = Self {
+            nodes,
+            _control_plane: control_plane,
+            _resolver,
+            api,
+            lab,
+            host,
+            networks,
+            programs,
+            kubectl,
+            config,
+        };
+        kubeadm::install_addons(&cluster, host, networks);
+        cluster.nodes.iter().for_each(Node::wait_for_kubelet);
         cluster
     }
 
@@ -123,7 +124,8 @@ impl<'a> Cluster<'a> {
         let host = self.lab.host(number);
         node::forget(host, is_other);
         host.exec(["ip", "link", "set", "lo", "up"]).unwrap();
-        self.nodes.push(Node::start(host, &self.api, self.services, &self.programs));
+        self.nodes.push(Node::start(host, &self.api, self.networks, &self.programs));
+        self.nodes.iter().for_each(Node::wait_for_kubelet);
     }
 
     /// What `kubectl` prints; it has to succeed.
@@ -209,18 +211,4 @@ impl<'a> Cluster<'a> {
         let reported = reported.map(|text| text.lines().rev().take(25).collect::<Vec<_>>().join("\n"));
         reported.chain(self.nodes.iter().map(Node::log_tail)).collect::<Vec<_>>().join("\n--\n")
     }
-}
-
-/// The `kube-dns` Service as installers create it, without endpoints.
-fn name_server(services: Services) -> Value {
-    json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": { "name": "kube-dns", "namespace": "kube-system", "labels": { "k8s-app": "kube-dns" } },
-        "spec": {
-            "clusterIP": services.names(),
-            "selector": { "k8s-app": "kube-dns" },
-            "ports": [{ "name": "dns", "port": 53, "protocol": "UDP" }, { "name": "dns-tcp", "port": 53, "protocol": "TCP" }],
-        },
-    })
 }

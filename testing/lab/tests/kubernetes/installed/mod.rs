@@ -2,8 +2,10 @@
 //! container runtime and kube-proxy. `make test-k8s` and `make test-long` run these tests.
 
 mod cluster;
+mod conformance;
 mod delivery;
 mod images;
+mod kubeadm;
 mod node;
 mod policies;
 mod resilience;
@@ -34,7 +36,8 @@ fn one_manifest_installs_the_network_and_another_removes_it() {
     let cluster = Cluster::start(&lab, 3);
     let before = cluster.left();
     let [install, ask, _, uninstall] = readme();
-    cluster.shell(&install[..1]);
+    let preflight = cluster.shell(&install[..1]);
+    assert!(preflight.contains("10.244.0.0/16 (kube-proxy's clusterCIDR)"), "{preflight}");
     let started_at = Instant::now();
     cluster.shell(&install[1..2]);
     thread::scope(|scope| {
@@ -46,16 +49,22 @@ fn one_manifest_installs_the_network_and_another_removes_it() {
         cluster.apply(&service());
         cluster.kubectl(&["rollout", "status", "daemonset/web", "--timeout=120s"]);
         took("the same until a pod ran on each", started_at.elapsed());
+        kubeadm::wait_for_coredns(&cluster);
         assert_connectivity(&cluster, &lab);
         took("the same until each reached the others by address and name", started_at.elapsed());
         println!("{}", reported.join().unwrap());
     });
+    kubeadm::stop_coredns(&cluster);
     services::are_reached_from_outside(&cluster, &lab);
     let reported = cluster.shell(&ask);
     assert_eq!(reported.matches("=== h").count(), 3, "{reported}");
     delivery::the_manifest_is_the_chart(&cluster);
     delivery::alerts_can_be_evaluated(&cluster, lab.host(1));
     delivery::the_image_is_pushed(lab.host(1));
+
+    // Without CoreDNS, meshd answers at the address of kube-dns.
+    cluster.kubectl(&["-n", "kube-system", "wait", "--for=delete", "pod", "-l", "k8s-app=kube-dns", "--timeout=60s"]);
+    assert_service_by_name(&cluster);
 
     cluster.kubectl(&["delete", "daemonset/web", "service/web"]);
     cluster.kubectl(&["wait", "--for=delete", "pod", "-l", "app=web", "--timeout=60s"]);
@@ -93,9 +102,17 @@ fn assert_connectivity(cluster: &Cluster<'_>, lab: &Lab) {
     for (name, addresses) in &pods {
         let others = pods.iter().flat_map(|(_, addresses)| addresses);
         assert_eq!(addresses.len(), 2, "one address per family: {addresses:?}");
+        assert!(addresses[0].starts_with("10.244.") && addresses[1].starts_with("fd00:10:244:"), "{addresses:?}");
         for target in others.chain([&outside]) {
             cluster.exec(name, &["ping", "-n", "-c1", "-w5", target]);
         }
+    }
+    assert_service_by_name(cluster);
+}
+
+fn assert_service_by_name(cluster: &Cluster<'_>) {
+    let pods = cluster.pods("app=web");
+    for (name, _) in &pods {
         let answer = cluster.exec(name, &["socat", "-T5", "-", "TCP:web.default.svc.cluster.local:80"]);
         assert!(pods.iter().any(|(pod, _)| answer.trim() == pod), "{answer:?}");
     }

@@ -11,8 +11,8 @@ use meshwork_lab::topology::HostNumber;
 use meshwork_lab::{Host, Progress, Running, eventually};
 use serde_json::{Value, json};
 
-use super::cluster::Services;
 use super::images;
+use super::kubeadm::Networks;
 use crate::server::ApiServer;
 use crate::{groups, tools};
 
@@ -23,6 +23,7 @@ mkdir -p "$LAB/root/run/${LAB#/run/}"
 mount -n --bind "$LAB" "$LAB/root/run/${LAB#/run/}"
 mount -n --rbind "$LAB/root/run" /run
 mount -n --make-rshared /
+hostname "$NODE"
 containerd --config "$LAB/containerd.toml" &
 until ctr version >/dev/null 2>&1; do sleep 0.1; done
 [ -e /var/lib/imported ] || for image in $IMAGES; do ctr --namespace k8s.io images import "$image"; done
@@ -59,19 +60,26 @@ impl Drop for Containers {
 
 impl<'a> Node<'a> {
     /// Starts a node of the lab's cluster; `programs` are Kubernetes' own.
-    pub(crate) fn start(host: &'a Host, api: &ApiServer, services: Services, programs: &Path) -> Self {
+    pub(crate) fn start(host: &'a Host, api: &ApiServer, networks: Networks, programs: &Path) -> Self {
         let (folder, runtime, name) = (host.directory(), tools::bin("containerd"), host.number().to_string());
         if !folder.join("root").exists() {
             prepare(&folder, &runtime);
+            // The copy may be a link to the machine's own file.
+            let resolv_conf = folder.join("root/etc/resolv.conf");
+            let _ = fs::remove_file(&resolv_conf);
+            fs::write(resolv_conf, format!("nameserver {}\n", host.number().gateway4())).unwrap();
         }
         // Lets `Host` reach the node's daemon.
         let _ = fs::remove_file(host.socket());
         symlink(folder.join("root/run/meshwork/meshd.sock"), host.socket()).unwrap();
         let config = api.kubeconfig_in(&folder, &name);
         fs::write(folder.join("containerd.toml"), RUNTIME.replace("PAUSE", images::PAUSE)).unwrap();
-        fs::write(folder.join("kubelet.json"), kubelet(services).to_string()).unwrap();
-        fs::write(folder.join("kube-proxy.json"), proxy(&api.kubeconfig_in(&folder, "lab"), &name).to_string())
-            .unwrap();
+        fs::write(folder.join("kubelet.json"), kubelet(networks).to_string()).unwrap();
+        fs::write(
+            folder.join("kube-proxy.json"),
+            proxy(&api.kubeconfig_in(&folder, "lab"), &name, networks).to_string(),
+        )
+        .unwrap();
         let images = images::all().each_ref().map(|image| {
             let copy = folder.join(image.file_name().unwrap());
             let _ = fs::remove_file(&copy);
@@ -87,22 +95,25 @@ impl<'a> Node<'a> {
             format!("PATH={path}:/usr/sbin:/usr/bin:/sbin:/bin"),
         ];
         let environment = environment.iter().map(String::as_str);
-        let inside = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", RUN];
+        let inside =
+            ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", RUN];
         let line = ["env"].into_iter().chain(environment).chain(inside);
         let running = host.namespace().spawn(line, &folder.join("node.log")).unwrap();
         assert!(config.exists());
         let tasks = folder.join("root/run/containerd/io.containerd.runtime.v2.task/k8s.io");
-        let node = Self { host, running, _containers: Containers { folder: tasks } };
+        Self { host, running, _containers: Containers { folder: tasks } }
+    }
+
+    pub(crate) fn wait_for_kubelet(&self) {
         eventually(START_TIMEOUT, "a kubelet", || {
-            let printed = node.running.printed();
+            let printed = self.running.printed();
             Ok(if printed.contains("Started kubelet") {
                 Progress::Done(())
             } else {
-                Progress::Missing(node.log_tail())
+                Progress::Missing(self.log_tail())
             })
         })
         .unwrap();
-        node
     }
 
     /// Which host it is.
@@ -135,6 +146,14 @@ impl<'a> Node<'a> {
         let lines: Vec<_> = log.lines().collect();
         lines.get(lines.len().saturating_sub(15)..).unwrap_or_default().join("\n")
     }
+}
+
+/// Runs `ctr images` against a node's runtime.
+pub(crate) fn ctr_images(host: &Host, arguments: &[&str]) {
+    let (ctr, socket) =
+        (tools::bin("containerd").join("ctr"), host.directory().join("root/run/containerd/containerd.sock"));
+    let line = [ctr.to_str().unwrap(), "--address", socket.to_str().unwrap(), "--namespace=k8s.io", "images"];
+    host.exec(line.iter().chain(arguments)).unwrap();
 }
 
 /// Deletes what a reboot loses, or everything for a replacement machine.
@@ -177,14 +196,14 @@ disable_apparmor = true
 restrict_oom_score_adj = true
 "#;
 
-fn kubelet(services: Services) -> Value {
+fn kubelet(networks: Networks) -> Value {
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
         "authentication": { "anonymous": { "enabled": true }, "webhook": { "enabled": false } },
         "authorization": { "mode": "AlwaysAllow" },
         "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
-        "clusterDNS": [services.names()],
+        "clusterDNS": [networks.dns],
         "clusterDomain": "cluster.local",
         "cgroupDriver": "cgroupfs",
         "cgroupsPerQOS": false,
@@ -198,7 +217,7 @@ fn kubelet(services: Services) -> Value {
     })
 }
 
-fn proxy(config: &PathBuf, name: &str) -> Value {
+fn proxy(config: &PathBuf, name: &str, networks: Networks) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
@@ -206,6 +225,7 @@ fn proxy(config: &PathBuf, name: &str) -> Value {
         "mode": if name == "h2" { "iptables" } else { "nftables" },
         "clientConnection": { "kubeconfig": config },
         "hostnameOverride": name,
+        "clusterCIDR": networks.pods,
         // These limits are global to the machine.
         "conntrack": { "maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s" },
     })

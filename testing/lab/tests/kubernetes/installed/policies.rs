@@ -125,7 +125,7 @@ fn cases(web: &str) -> Vec<Case> {
         "all-but-web",
         json!({
             "podSelector": db,
-            "ingress": [{ "from": [{ "ipBlock": { "cidr": "10.32.0.0/12", "except": [format!("{web}/32")] } }] }],
+            "ingress": [{ "from": [{ "ipBlock": { "cidr": "10.0.0.0/8", "except": [format!("{web}/32")] } }] }],
         }),
     );
     vec![

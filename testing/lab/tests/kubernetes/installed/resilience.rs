@@ -8,6 +8,7 @@ use meshwork_lab::{Host, Lab, Pod, Progress, bench::churn, eventually, figure, t
 use serde_json::json;
 
 use super::cluster::Cluster;
+use super::kubeadm::{self, Networks};
 use super::{TIMEOUT, deployed, images, policies, service, upgrades, web};
 
 /// The length of the API server outage in seconds.
@@ -26,7 +27,7 @@ pub(crate) const REASSIGNMENT_TARGET: Duration = Duration::from_secs(10);
 #[ignore = "takes minutes: make test-long"]
 fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
     let lab = Lab::build("endures").unwrap().hosts(3).without_daemons().unwrap();
-    let mut cluster = Cluster::start(&lab, 3);
+    let mut cluster = Cluster::start_on(&lab, 1..=3, Networks::IPV4);
     cluster.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
     cluster.wait_for_nodes();
     cluster.apply(&web());
@@ -35,6 +36,8 @@ fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
         cluster.kubectl(&[&["rollout", "status", "--timeout=120s"], daemon_set].concat());
     }
 
+    // The outages below test the DNS server of meshd.
+    kubeadm::stop_coredns(&cluster);
     declare_lab_pods(&cluster);
     upgrades::lose_nothing(&cluster, &lab);
     many_pods_start_at_once(&cluster, &lab);
@@ -45,6 +48,14 @@ fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
     a_running_node_is_removed(&cluster, &lab);
     the_api_server_is_down(&mut cluster, &lab);
     the_control_plane_crashes(&mut cluster, &lab);
+
+    // A mesh that the earlier release created keeps its range and both families, also on replaced nodes.
+    let (range, families) =
+        if std::env::var_os(images::EARLIER).is_some() { ("10.32.0.0/12", 2) } else { (Networks::IPV4.pods, 1) };
+    for host in lab.hosts() {
+        assert_eq!(host.get::<Ipam>("/v1/ipam").unwrap().summary.range[0].to_string(), range);
+    }
+    cluster.pods("app=web").iter().for_each(|(_, addresses)| assert_eq!(addresses.len(), families));
 }
 
 /// Creates Pod objects that are never scheduled. The lab's own pods need them to get their policy rules.
@@ -255,6 +266,7 @@ fn a_node_is_replaced(cluster: &mut Cluster<'_>, lab: &Lab, is_scaled_away: bool
     .unwrap();
     took_within("a deleted Node's addresses were owned again", deleted.elapsed(), REASSIGNMENT_TARGET);
     cluster.switch_on(3, true);
+    images::import_next(lab.host(3));
     cluster.wait_for_answers("app=web", 3);
     assert_ne!(peers(lab.host(3)).peers[0].id, before, "it is another member of the same name");
 }

@@ -7,13 +7,16 @@ use std::time::Instant;
 use meshwork_api::model::{PeerState, Peers, Status};
 use meshwork_lab::{Host, Lab, Nat, Progress, administer, eventually, took, took_within};
 
-use super::cluster::{Cluster, Services};
+use super::cluster::Cluster;
+use super::kubeadm::{self, Networks};
 use super::resilience::{REASSIGNMENT_TARGET, owned};
 use super::{TIMEOUT, deployed, service, shell_blocks, web};
 
 /// Hosts of the first cluster, of which the second one is switched off later, and the host of the other cluster.
 const EAST: [u16; 2] = [1, 2];
 const WEST: u16 = 3;
+const WEST_NETWORKS: Networks =
+    Networks { services: "10.97.0.0/16,fd00:97::/112", dns: "10.97.0.10", ..Networks::DUAL_STACK };
 /// Plain hosts and their NAT types.
 const PLAIN: [(u16, Nat); 2] = [(4, Nat::PortRestricted), (5, Nat::Symmetric)];
 
@@ -23,9 +26,10 @@ fn two_clusters_are_one_mesh_and_neither_needs_the_other() {
     let lab = PLAIN.iter().fold(Lab::build("two").unwrap().hosts(5), |lab, (host, nat)| lab.nat(*host, *nat));
     let lab = lab.without_daemons().unwrap();
     let (mut east, west) = thread::scope(|scope| {
-        let west = scope.spawn(|| Cluster::start_on(&lab, WEST..=WEST, Services(97)));
+        let west = scope.spawn(|| Cluster::start_on(&lab, WEST..=WEST, WEST_NETWORKS));
         (Cluster::start(&lab, 2), west.join().unwrap())
     });
+    kubeadm::forward_clusterset_zone(&east);
     east.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
     east.wait_for_nodes();
     let started_at = Instant::now();

@@ -17,6 +17,7 @@ const RATE: u64 = 500;
 
 /// Changes the image, then rotates the secret by the documented steps.
 pub(crate) fn lose_nothing(cluster: &Cluster<'_>, lab: &Lab) {
+    lab.hosts().iter().for_each(images::import_next);
     let image = format!("*={}", images::NEXT);
     let upgrade = ["-n", "kube-system", "set", "image", "daemonset/meshwork", &image];
     let status = ["-n", "kube-system", "rollout", "status", "daemonset/meshwork", "--timeout=170s"];
