@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
-use kube::api::{ListParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use kube::{Api, Client};
 use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_identity::Invitation;
@@ -49,19 +49,35 @@ pub(crate) async fn agree(
         let mut map = maps.get(RING).await.map_err(ClusterError::request("get ConfigMap meshwork-ring"))?;
         let data = map.data.get_or_insert_default();
         let proposal = match (data.get(NETWORK_KEY), local.clone()) {
-            (Some(_), Some(local)) => break local,
+            (Some(stored), Some(local)) => match serde_json::from_str::<PodNetwork>(stored) {
+                // A joined cluster has no ring entry, so a new node may have mistaken it for a new installation.
+                Ok(mut stored) if local == earlier_release() && stored.family.is_some() => {
+                    stored.family = None;
+                    stored
+                }
+                Ok(stored) if stored.ranges == local.ranges => break local,
+                _ => {
+                    tracing::warn!(
+                        stored,
+                        "keeping this node's pod network, which differs from ConfigMap {RING}; to adopt that one, drain the node and delete its state directory"
+                    );
+                    break local;
+                }
+            },
             (Some(stored), None) => break parse(stored, &format!("ConfigMap {RING}, key `{NETWORK_KEY}`"))?,
             (None, Some(local)) => local,
             (None, None) if data.contains_key(ENTRY_KEY) => earlier_release(),
             (None, None) => {
-                let settings = maps.get_opt(SETTINGS).await.map_err(ClusterError::request("get ConfigMap meshwork"))?;
+                let settings = maps.get_opt(SETTINGS).await.map_err(ClusterError::request(
+                    "get ConfigMap meshwork (which needs the roles of the current manifest)",
+                ))?;
                 let settings = settings.and_then(|map| map.data).unwrap_or_default();
                 with_overrides(discover(client, service_ranges).await?.choose(), &settings, invitation)
             }
         };
         data.insert(NETWORK_KEY.to_owned(), json!(proposal).to_string());
         match maps.replace(RING, &PostParams::default(), &map).await {
-            Ok(_) => break proposal,
+            Ok(_) => break local.unwrap_or(proposal),
             Err(error) if has_code(&error, 409) => {}
             Err(error) => return Err(ClusterError::request("update ConfigMap meshwork-ring")(error)),
         }
@@ -108,7 +124,11 @@ async fn discover(client: &Client, service_ranges: &[String]) -> Result<ClusterN
             maps.get_opt(name).await.map_err(ClusterError::request("get the ConfigMaps of kube-proxy and kubeadm"))?;
         networks.add_config_map(&json!(map));
     }
-    let (nodes, pods) = (Api::<Node>::all(client.clone()), Api::<Pod>::namespaced(client.clone(), SYSTEM_NAMESPACE));
+    // Untyped, because the server accepts status conditions that the typed forms reject.
+    let (nodes, pods) = (
+        Api::<DynamicObject>::all_with(client.clone(), &ApiResource::erase::<Node>(&())),
+        Api::<DynamicObject>::namespaced_with(client.clone(), SYSTEM_NAMESPACE, &ApiResource::erase::<Pod>(&())),
+    );
     let mut params = ListParams::default().limit(NODES_PER_PAGE);
     loop {
         let page = nodes.list(&params).await.map_err(ClusterError::request("list Nodes"))?;

@@ -30,7 +30,9 @@ pub enum StartError {
     )]
     NoSecret(PathBuf),
     /// The pod range overlaps a network that the host uses.
-    #[error("{0}: choose another --ipam-range for all nodes, or remove the conflicting network")]
+    #[error(
+        "{0}: choose another --ipam-range for all nodes, or remove the conflicting network; if an earlier CNI plugin left it behind, reboot this host"
+    )]
     Overlap(String),
     /// Privileges.
     #[error("missing capability {}: run as root, or grant it", .0.join(", "))]

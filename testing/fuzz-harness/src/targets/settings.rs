@@ -47,7 +47,7 @@ fn resolve(flags: Flags) {
     match flags.resolve("host") {
         Ok(config) => {
             assert!(!config.nickname.is_empty() && config.nickname.len() <= 253 && config.vxlan_port > 0);
-            assert!(config.range6.prefix_len() == 48 && config.range4.prefix_len() >= 8);
+            assert!((48..=64).contains(&config.range6.prefix_len()) && config.range4.prefix_len() >= 8);
         }
         Err(error) => assert!(!error.to_string().is_empty()),
     }

@@ -62,6 +62,9 @@ fn a_new_mesh_adopts_the_pod_cidr_and_an_existing_one_keeps_its_range() {
     mark_as_used(host, "upgraded");
     assert_eq!(prepare(host, "upgraded"), "", "a node of the earlier release");
 
+    reset(json!({ "network": r#"{"ranges":[],"family":"ipv4"}"# }));
+    assert_eq!([prepare(host, "upgraded"), prepare(host, "late")], ["", ""], "an upgraded node restores both families");
+
     reset(json!({ "network": "{" }));
     assert_eq!(prepare(host, "first"), adopted, "a damaged record does not stop a member");
 
