@@ -13,8 +13,18 @@ pub(crate) fn set_receive_buffer(socket: impl AsFd, bytes: usize) -> io::Result<
 
 /// Enables a boolean option that neither rustix nor socket2 wraps.
 pub(crate) fn enable(socket: impl AsFd, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
-    let (fd, on): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 1);
-    // SAFETY: the value is readable for the given length during the call.
-    let result = unsafe { libc::setsockopt(fd, level, option, (&raw const on).cast(), size_of_val(&on) as _) };
+    set::<libc::c_int>(socket, level, option, &1)
+}
+
+/// Sets an option that takes a classic BPF program.
+pub(crate) fn attach_program(socket: impl AsFd, option: libc::c_int, program: &[libc::sock_filter]) -> io::Result<()> {
+    let len = program.len().try_into().map_err(|_| io::ErrorKind::InvalidInput)?;
+    set(socket, libc::SOL_SOCKET, option, &libc::sock_fprog { len, filter: program.as_ptr().cast_mut() })
+}
+
+fn set<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: the value is readable for the given length during the call, and the kernel only copies from it.
+    let result = unsafe { libc::setsockopt(fd, level, option, std::ptr::from_ref(value).cast(), size_of::<T>() as _) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

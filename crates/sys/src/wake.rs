@@ -1,10 +1,11 @@
 //! An eventfd that interrupts other threads' waits.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd};
 use rustix::io::Errno;
 
 /// A level-triggered stop signal. It stays set until [`Wake::silence`] is called.
@@ -48,6 +49,42 @@ impl Wake {
     pub fn watch<'a>(&'a self, fds: impl IntoIterator<Item = BorrowedFd<'a>>) -> Watched<'a> {
         let entries = fds.into_iter().chain([self.0.as_fd()]).map(poll_entry).collect();
         Watched { entries }
+    }
+}
+
+/// A level-triggered epoll set. Unlike with [`Watched`], idle descriptors cost nothing.
+#[derive(Debug)]
+pub struct ReadySet(OwnedFd);
+
+impl ReadySet {
+    /// Creates a set whose waits `wake` interrupts.
+    pub fn new(wake: &Wake) -> io::Result<Self> {
+        let set = Self(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        set.add(wake.0.as_fd(), 0)?;
+        Ok(set)
+    }
+
+    /// Watches `fd`, which is reported by the bits in `mask`.
+    pub fn add(&self, fd: BorrowedFd<'_>, mask: u64) -> io::Result<()> {
+        Ok(epoll::add(&self.0, fd, epoll::EventData::new_u64(mask), epoll::EventFlags::IN)?)
+    }
+
+    /// The masks of the descriptors that are readable or have an error.
+    pub fn poll(&self) -> io::Result<u64> {
+        self.ready(Some(&Timespec::default()))
+    }
+
+    /// Like [`Self::poll`], but waits for a descriptor or an interruption.
+    pub fn wait(&self) -> io::Result<u64> {
+        self.ready(None)
+    }
+
+    fn ready(&self, timeout: Option<&Timespec>) -> io::Result<u64> {
+        let mut events = [MaybeUninit::<epoll::Event>::uninit(); 64];
+        match epoll::wait(&self.0, &mut events, timeout) {
+            Err(Errno::INTR) => Ok(0),
+            result => Ok(result?.0.iter().map(|event| event.data).fold(0, |all, mask| all | mask.u64())),
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use socket2::{MsgHdr, SockAddr, SockRef};
 
 /// Maximum size of a GRO batch.
 const MAX_GRO_BYTES: usize = 65_535;
-/// Space for a segment size and a packet-info of either family, with room to spare.
+/// Space for a segment size, a packet-info of either family, a traffic class and a hop limit.
 const CONTROL_BYTES: usize = 128;
 
 #[repr(align(8))]
@@ -38,6 +38,28 @@ fn address_of(storage: &libc::sockaddr_storage) -> Option<SocketAddr> {
     }
 }
 
+/// The addresses and IP header fields of a send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Envelope {
+    /// The receiver.
+    pub destination: SocketAddr,
+    /// The source address. Routing chooses one if this is `None` or no longer local.
+    pub source: Option<IpAddr>,
+    /// DSCP and ECN bits.
+    pub traffic_class: u8,
+    /// The TTL or hop limit, instead of the route's.
+    pub hop_limit: Option<u8>,
+}
+
+impl Envelope {
+    /// An envelope with default header fields.
+    #[must_use]
+    pub const fn new(destination: SocketAddr, source: Option<IpAddr>) -> Self {
+        Self { destination, source, traffic_class: 0, hop_limit: None }
+    }
+}
+
 /// The destination and control messages of one send.
 pub(super) struct Outgoing {
     name: SockAddr,
@@ -46,7 +68,8 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(destination: SocketAddr, source: Option<IpAddr>, segment_size: Option<u16>) -> Self {
+    pub(super) fn new(envelope: Envelope, segment_size: Option<u16>) -> Self {
+        let Envelope { destination, source, traffic_class, hop_limit } = envelope;
         let mut outgoing = Self { name: destination.into(), control: Control([0; CONTROL_BYTES]), control_length: 0 };
         if let Some(size) = segment_size {
             outgoing.push(libc::SOL_UDP, libc::UDP_SEGMENT, size);
@@ -56,6 +79,16 @@ impl Outgoing {
             (Some(IpAddr::V4(v4)), SocketAddr::V6(_)) => outgoing.push_source6(v4.to_ipv6_mapped()),
             (Some(IpAddr::V6(v6)), SocketAddr::V6(_)) => outgoing.push_source6(v6),
             _ => {}
+        }
+        let (level, class_option, hops_option) = match destination.ip().to_canonical() {
+            IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_TOS, libc::IP_TTL),
+            IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_TCLASS, libc::IPV6_HOPLIMIT),
+        };
+        if traffic_class != 0 {
+            outgoing.push(level, class_option, libc::c_int::from(traffic_class));
+        }
+        if let Some(hops) = hop_limit {
+            outgoing.push(level, hops_option, libc::c_int::from(hops));
         }
         outgoing
     }
@@ -71,7 +104,7 @@ impl Outgoing {
         self.push(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info);
     }
 
-    /// Appends a control message. The buffer always fits one segment size and one packet-info.
+    /// Appends a control message. The buffer always fits one of each kind.
     fn push<T: Copy>(&mut self, level: libc::c_int, kind: libc::c_int, value: T) {
         // SAFETY: both macros only compute sizes.
         let (length, space) =
@@ -126,6 +159,7 @@ pub struct ReceiveBatch {
     messages: Vec<libc::mmsghdr>,
     vectors: Vec<libc::iovec>,
     count: usize,
+    is_full: bool,
 }
 
 // SAFETY: the pointers in `messages` and `vectors` refer only to this batch's buffers, are rewritten before every call
@@ -146,22 +180,34 @@ impl ReceiveBatch {
             messages: vec![message; runs],
             vectors: vec![vector; runs],
             count: 0,
+            is_full: false,
         }
     }
 
     /// The batches from the last receive call.
     pub fn arrivals(&mut self) -> impl Iterator<Item = Arrival<'_>> {
+        self.arrivals_with_class().map(|(arrival, _)| arrival)
+    }
+
+    /// Like [`Self::arrivals`], with DSCP and ECN bits. They are 0 without [`super::UdpSocket::report_traffic_class`].
+    pub fn arrivals_with_class(&mut self) -> impl Iterator<Item = (Arrival<'_>, u8)> {
         let parts = self.buffers.chunks_mut(STRIDE).zip(&self.names).zip(&self.messages).take(self.count);
         parts.filter_map(|((buffer, name), message)| {
             let bytes = buffer.get_mut(..message.msg_len as usize).filter(|bytes| !bytes.is_empty())?;
-            let (segment_size, to) = read_control(&message.msg_hdr);
+            let (segment_size, to, class) = read_control(&message.msg_hdr);
             let segment_size = segment_size.filter(|size| *size > 0).unwrap_or(bytes.len());
-            Some(Arrival { bytes, segment_size, from: address_of(name)?, to })
+            Some((Arrival { bytes, segment_size, from: address_of(name)?, to }, class))
         })
     }
 
+    /// Whether the last receive call used all buffers, so that more datagrams may be waiting.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.is_full
+    }
+
     pub(super) fn receive(&mut self, fd: BorrowedFd<'_>) -> io::Result<usize> {
-        self.count = 0;
+        (self.count, self.is_full) = (0, false);
         self.arm();
         let flags = libc::MSG_DONTWAIT;
         let limit = self.offered as libc::c_uint;
@@ -169,6 +215,7 @@ impl ReceiveBatch {
         let result =
             unsafe { libc::recvmmsg(fd.as_raw_fd(), self.messages.as_mut_ptr(), limit, flags as _, ptr::null_mut()) };
         self.count = usize::try_from(result).map_err(|_| io::Error::last_os_error())?;
+        self.is_full = self.count == self.offered;
         let longest = self.messages.iter().take(self.count).map(|message| message.msg_len as usize).max();
         let fitting = RECEIVE_BUDGET / longest.unwrap_or(0).max(1);
         self.offered = fitting.max(RECEIVE_BUDGET / MAX_GRO_BYTES).min(self.messages.len());
@@ -194,9 +241,9 @@ impl ReceiveBatch {
     }
 }
 
-/// Segment size and local address among the control messages of a received `message`.
-fn read_control(message: &libc::msghdr) -> (Option<usize>, Option<IpAddr>) {
-    let (mut size, mut local) = (None, None);
+/// Segment size, local address and traffic class among the control messages of a received `message`.
+fn read_control(message: &libc::msghdr) -> (Option<usize>, Option<IpAddr>, u8) {
+    let (mut size, mut local, mut class) = (None, None, 0);
     // SAFETY: the kernel has filled the control buffer that the header points to and set its length; the macros stay
     // inside it.
     let mut next = unsafe { libc::CMSG_FIRSTHDR(message) };
@@ -218,10 +265,12 @@ fn read_control(message: &libc::msghdr) -> (Option<usize>, Option<IpAddr>) {
                     let info = data.cast::<libc::in6_pktinfo>().read_unaligned();
                     local = Some(IpAddr::from(info.ipi6_addr.s6_addr).to_canonical());
                 }
+                (libc::IPPROTO_IP, libc::IP_TOS) => class = data.read(),
+                (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => class = data.cast::<libc::c_int>().read_unaligned() as u8,
                 _ => {}
             }
             next = libc::CMSG_NXTHDR(message, next);
         }
     }
-    (size, local)
+    (size, local, class)
 }

@@ -3,15 +3,14 @@
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, Timeout};
 use socket2::{Domain, Socket, Type};
 
 use super::MAX_SEGMENTS;
-use super::message::{Outgoing, ReceiveBatch};
+use super::gso::GsoFallback;
+use super::message::{Envelope, Outgoing, ReceiveBatch};
 use crate::sockopt::{enable, set_receive_buffer};
 
 /// Socket buffers: at 10 Gbit/s a receiver that is not scheduled for 6 ms still loses nothing. Throughput fell by a
@@ -53,7 +52,7 @@ impl BindError {
 pub struct UdpSocket {
     fd: OwnedFd,
     local: SocketAddr,
-    segmentation: AtomicBool,
+    gso: GsoFallback,
 }
 
 impl UdpSocket {
@@ -74,7 +73,7 @@ impl UdpSocket {
     pub fn from_descriptor(descriptor: OwnedFd) -> io::Result<Self> {
         let standard = std::net::UdpSocket::from(descriptor);
         let local = standard.local_addr()?;
-        Ok(Self { fd: standard.into(), local, segmentation: AtomicBool::new(true) })
+        Ok(Self { fd: standard.into(), local, gso: GsoFallback::default() })
     }
 
     /// Where the socket is bound, with the port the kernel chose.
@@ -95,7 +94,7 @@ impl UdpSocket {
         slices: &[IoSlice<'_>],
         segment_size: usize,
     ) -> io::Result<()> {
-        self.send_all(destination, source, slices, segment_size, 0)
+        self.send_all(Envelope::new(destination, source), slices, segment_size, 0)
     }
 
     /// Like [`Self::send_segments`], but returns [`io::ErrorKind::WouldBlock`] instead of waiting.
@@ -106,7 +105,20 @@ impl UdpSocket {
         slices: &[IoSlice<'_>],
         segment_size: usize,
     ) -> io::Result<()> {
-        self.send_all(destination, source, slices, segment_size, libc::MSG_DONTWAIT)
+        self.try_send(Envelope::new(destination, source), slices, segment_size)
+    }
+
+    /// Like [`Self::try_send_segments`], with control over the IP header.
+    pub fn try_send(&self, envelope: Envelope, slices: &[IoSlice<'_>], segment_size: usize) -> io::Result<()> {
+        self.send_all(envelope, slices, segment_size, libc::MSG_DONTWAIT)
+    }
+
+    /// Enables the traffic class in [`ReceiveBatch::arrivals_with_class`].
+    pub fn report_traffic_class(&self) -> io::Result<()> {
+        if self.local.is_ipv6() {
+            sockopt::set_ipv6_recvtclass(self, true)?;
+        }
+        Ok(sockopt::set_ip_recvtos(self, true)?)
     }
 
     /// Fills `batch` without blocking and returns the number of GRO batches.
@@ -124,67 +136,44 @@ impl UdpSocket {
 
     fn send_all(
         &self,
-        destination: SocketAddr,
-        source: Option<IpAddr>,
+        envelope: Envelope,
         slices: &[IoSlice<'_>],
         segment_size: usize,
         flags: libc::c_int,
     ) -> io::Result<()> {
-        let total: usize = slices.iter().map(|slice| slice.len()).sum();
-        let one = total <= segment_size;
-        if !one && (segment_size == 0 || !self.segmentation.load(Relaxed)) {
-            return self.send_singly(destination, source, slices, segment_size, flags);
+        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= segment_size {
+            return self.send(envelope, slices, None, flags);
         }
-        let size = if one { None } else { u16::try_from(segment_size).ok() };
-        match self.send(destination, source, slices, size, flags) {
-            Err(error) if !one && is_gso_error(&error) => {
-                self.handle_gso_error(&error);
-                self.send_singly(destination, source, slices, segment_size, flags)
+        let route = (envelope.destination.ip(), envelope.source);
+        if segment_size > 0 && !self.gso.is_disabled(route, Instant::now) {
+            match self.send(envelope, slices, u16::try_from(segment_size).ok(), flags) {
+                Err(error) if error.raw_os_error() == Some(libc::EIO) => self.gso.disable(route, Instant::now()),
+                // This may affect only one send.
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
+                result => return result,
             }
-            result => result,
         }
+        let whole: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+        let mut segments = whole.chunks(segment_size.max(1)).take(MAX_SEGMENTS);
+        segments.try_for_each(|segment| self.send(envelope, &[IoSlice::new(segment)], None, flags))
     }
 
     fn send(
         &self,
-        destination: SocketAddr,
-        source: Option<IpAddr>,
+        mut envelope: Envelope,
         slices: &[IoSlice<'_>],
-        segment_size: Option<u16>,
+        gso_size: Option<u16>,
         flags: libc::c_int,
     ) -> io::Result<()> {
-        let destination = self.in_family(destination);
-        let mut source = source;
+        envelope.destination = self.in_family(envelope.destination);
         loop {
-            match Outgoing::new(destination, source, segment_size).send(self.fd.as_fd(), slices, flags) {
+            match Outgoing::new(envelope, gso_size).send(self.fd.as_fd(), slices, flags) {
                 Err(error) if is_transient(&error) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // The source address was removed, so let routing choose one.
-                Err(error) if source.is_some() && is_source_error(&error) => source = None,
+                Err(error) if envelope.source.is_some() && is_source_error(&error) => envelope.source = None,
                 result => return result,
             }
-        }
-    }
-
-    fn send_singly(
-        &self,
-        destination: SocketAddr,
-        source: Option<IpAddr>,
-        slices: &[IoSlice<'_>],
-        segment_size: usize,
-        flags: libc::c_int,
-    ) -> io::Result<()> {
-        let whole: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
-        whole
-            .chunks(segment_size.max(1))
-            .take(MAX_SEGMENTS)
-            .try_for_each(|segment| self.send(destination, source, &[IoSlice::new(segment)], None, flags))
-    }
-
-    /// Disables GSO after `EIO` (no checksum offload). `EINVAL` may affect only one send.
-    fn handle_gso_error(&self, error: &io::Error) {
-        if error.raw_os_error() == Some(libc::EIO) && self.segmentation.swap(false, Relaxed) {
-            tracing::warn!(%error, "the network device does not support UDP GSO; encrypted throughput is reduced");
         }
     }
 
@@ -212,10 +201,6 @@ fn is_transient(error: &io::Error) -> bool {
     )
 }
 
-fn is_gso_error(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EIO | libc::EINVAL))
-}
-
 fn is_source_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EADDRNOTAVAIL | libc::ENETUNREACH | libc::ENODEV))
 }
@@ -224,7 +209,7 @@ fn bind(address: SocketAddr, is_shared: bool) -> Result<UdpSocket, BindError> {
     open(address, is_shared).map_err(|source| BindError::of(address, source))
 }
 
-fn open(address: SocketAddr, is_shared: bool) -> io::Result<UdpSocket> {
+pub(super) fn open(address: SocketAddr, is_shared: bool) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     configure(socket.as_fd(), address)?;
     if is_shared {
@@ -269,8 +254,6 @@ fn configure(fd: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     fn bound(address: &str) -> UdpSocket {
@@ -314,7 +297,7 @@ mod tests {
     #[test]
     fn a_device_without_segmentation_gets_single_datagrams() {
         let (sender, receiver) = (bound("127.0.0.1:0"), bound("127.0.0.1:0"));
-        sender.handle_gso_error(&io::Error::from_raw_os_error(libc::EIO));
+        sender.gso.disable((receiver.local_address().ip(), None), Instant::now());
         sender.send_segments(receiver.local_address(), None, &[IoSlice::new(&[7; 2100])], 1000).unwrap();
         let lengths: Vec<_> = segments(&receiver, 3).iter().map(|(bytes, ..)| bytes.len()).collect();
         assert_eq!(lengths, [1000, 1000, 100]);
@@ -343,5 +326,20 @@ mod tests {
             sender.send_segments(destination, foreign, &[IoSlice::new(b"hello")], 5).unwrap();
         }
         assert_eq!(segments(&receiver, 1).len(), 1);
+    }
+
+    #[test]
+    fn traffic_class_arrives_in_both_families() {
+        for (local, to) in [("0.0.0.0:0", "127.0.0.1"), ("[::]:0", "127.0.0.1"), ("[::]:0", "::1")] {
+            let (socket, to, mut batch) = (bound(local), to.parse().unwrap(), ReceiveBatch::new(1));
+            socket.report_traffic_class().unwrap();
+            let plain = Envelope::new(SocketAddr::new(to, socket.local_address().port()), Some(to));
+            let envelope = Envelope { traffic_class: 0xba, hop_limit: Some(70), ..plain };
+            socket.try_send(envelope, &[IoSlice::new(&[7; 200])], 100).unwrap();
+            crate::wake::Wake::new().unwrap().wait_readable(socket.as_fd(), Some(Duration::from_secs(5))).unwrap();
+            socket.receive(&mut batch).unwrap();
+            let (arrival, class) = batch.arrivals_with_class().next().unwrap();
+            assert_eq!((arrival.to, arrival.segment_size, class), (Some(to), 100, 0xba));
+        }
     }
 }
