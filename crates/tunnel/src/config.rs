@@ -32,6 +32,22 @@ pub struct TunnelConfig {
     pub groups: Option<MulticastConfig>,
 }
 
+/// How packets are moved. The default is one worker on one socket.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DatapathOptions {
+    /// Worker threads: at least one, and at most [`crate::MAX_WORKERS`] or the number of TUN queues.
+    pub workers: usize,
+    /// Receive on several sockets that share the port. Otherwise one worker decrypts everything.
+    pub socket_group: bool,
+    /// Spread flows to busy peers over several source ports.
+    pub spread_ports: bool,
+    /// Copy the DSCP of inner packets to the outer header.
+    pub copy_dscp: bool,
+    /// How long a worker polls for more packets before it sleeps.
+    pub busy_poll: Duration,
+}
+
 /// Requests relay candidates for a peer, to be supplied through [`crate::Tunnel::offer_relays`]. Must not block.
 pub type SeekRelays = Arc<dyn Fn(PeerId) + Send + Sync>;
 
@@ -58,7 +74,7 @@ impl fmt::Debug for TunnelConfig {
 
 /// Receives the QUIC datagrams that arrive on the shared socket.
 pub trait ControlSink: Send + 'static {
-    /// Handles a datagram sent to the local address `to`. Runs on the inbound thread and must not block.
+    /// Handles a datagram sent to the local address `to`. Runs on a worker and must not block.
     fn datagram(&mut self, bytes: &[u8], from: SocketAddr, to: Option<IpAddr>);
 }
 

@@ -22,8 +22,7 @@ use crate::packet::ip_fragment::ip_fragments;
 use crate::packet::segment::Segmenter;
 use crate::packet::{TCP, TCP_CHECKSUM, Transport, UDP, UDP_CHECKSUM, addresses, length, write_u16};
 use crate::proto::{
-    HandshakeFilter, Machine, Output, ProbeReport, Randomness, Verdict, encode_reply, is_on_active_path, read_reply,
-    read_request, reply_endpoint,
+    HandshakeFilter, Machine, Output, Randomness, Verdict, is_on_active_path, read_reply, read_request, reply_endpoint,
 };
 use crate::relay::control::{ControlMessage, OpenRequest};
 use crate::relay::fanout::{FanoutPacket, HEAD_LEN, MAX_COPIES, open_body, seal_body};
@@ -103,7 +102,7 @@ impl TestNode {
                 match output {
                     Output::Send { mut datagram, .. } => drop(self.open(&mut datagram, address(1))),
                     Output::Open { path } => self.session = Some(path.session.clone()),
-                    Output::Close { .. } | Output::SeekRelays { .. } => {}
+                    Output::Close { .. } | Output::SeekRelays { .. } | Output::ProbePort { .. } => {}
                 }
             }
             while let Some(output) = self.machine.poll_output() {
@@ -218,7 +217,7 @@ impl TestNode {
         assert!(self.machine.table().sessions.size() <= 4, "sessions are bounded");
     }
 
-    /// Mirrors the inbound thread's handling of one datagram.
+    /// Mirrors a worker's handling of one datagram.
     fn open(&mut self, segment: &mut [u8], from: SocketAddr) -> Result<Option<Vec<u8>>, Drop> {
         let (table, from) = (self.machine.table(), reply_endpoint(from, None));
         if let Some(header) = RelayHeader::read(segment) {
@@ -255,7 +254,7 @@ impl TestNode {
         let plaintext = segment.get(HEADER_LEN..HEADER_LEN + opened).ok_or(Drop::Malformed)?;
         if session.confirm() {
             self.machine.handle_confirmed(header.index, from, self.now);
-        } else if newest && is_on_active_path(header.kind, plaintext) {
+        } else if newest && is_on_active_path(header, plaintext) {
             self.machine.handle_move(header.index, from, self.now);
         }
         if header.kind == PacketType::Probe {
@@ -288,8 +287,7 @@ impl TestNode {
 
     fn probe(&mut self, session: &Session, index: u32, plaintext: &[u8]) -> Result<(), Drop> {
         if let Some(request) = read_request(plaintext) {
-            let reply = encode_reply(request.token, request.all.then(ProbeReport::default));
-            return session.seal_to_vec(PacketType::Probe, &reply).map(drop).ok_or(Drop::QueueFull);
+            return request.reply(session, reply_endpoint(address(1), None)).map(drop).ok_or(Drop::QueueFull);
         }
         let (token, report) = read_reply(plaintext).ok_or(Drop::Malformed)?;
         self.machine.handle_probe_reply(index, token, report, self.now);
@@ -398,7 +396,7 @@ pub fn fragmented(read: &[u8], mtu: usize) -> Vec<Vec<u8>> {
     ip_fragments(read, mtu, 1).unwrap_or_default()
 }
 
-/// Coalesces packets as the inbound thread does. Returns the packet count and bytes of each write.
+/// Coalesces packets as a worker does. Returns the packet count and bytes of each write.
 #[must_use]
 pub fn joined(packets: &[Vec<u8>]) -> Vec<(usize, Vec<u8>)> {
     let mut packets = packets.to_vec();

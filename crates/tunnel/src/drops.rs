@@ -52,6 +52,8 @@ drops! {
     GroupReports = "multicast_reports",
     /// A queue is full.
     QueueFull = "queue_full",
+    /// Congestion was signalled to a flow that does not support ECN.
+    Congestion = "congestion",
     /// The kernel rejected the packet.
     SendFailed = "send_failed",
 }
@@ -70,7 +72,7 @@ pub(crate) struct Drops([AtomicU64; NAMES.len()]);
 
 impl Drops {
     pub(crate) fn add(&self, reason: Drop, count: u64) {
-        if let Some(counter) = self.0.get(reason as usize) {
+        if let Some(counter) = self.0.get(reason as usize).filter(|_| count > 0) {
             counter.fetch_add(count, Relaxed);
         }
     }

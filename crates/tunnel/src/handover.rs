@@ -26,6 +26,12 @@ impl Handover {
         Zeroizing::new(frame::encode_onto(buffer, self))
     }
 
+    /// Keeps the peers but forgets their sessions. Required if the previous process may have resumed after the export,
+    /// because its nonces would be reused and its packets could be replayed.
+    pub fn discard_sessions(&mut self) {
+        self.machine.discard_sessions();
+    }
+
     /// Parses the output of [`Self::to_bytes`].
     ///
     /// # Errors

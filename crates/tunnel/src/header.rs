@@ -20,7 +20,7 @@
 //! | 0x01 | initiation | Noise message 1, two MACs |
 //! | 0x02 | response | Noise message 2, two MACs |
 //! | 0x03 | cookie reply | a cookie, a MAC |
-//! | 0x04 | data | an encrypted inner packet, zero-padded to a multiple of 16 bytes if the MTU allows; empty for a keepalive |
+//! | 0x04 | data | an encrypted inner packet, zero-padded to a multiple of 16 bytes if the MTU allows; empty for a keepalive. The upper four flag bits are the lane, and 0x02 marks a lane's source port |
 //! | 0x05 | probe | an encrypted request or reply, see below |
 //! | 0x06 | relay | bytes 4–11 are a label that each hop swaps, 12 is the hop limit, 13–19 are zero; the relayed packet follows |
 //! | 0x07 | fragment | an encrypted fragment; flag 0x02 marks the last, the upper four bits are the index, and counters are consecutive |
@@ -61,10 +61,11 @@
 //!    1  token                                       1  the request's token
 //!    9  1 for an extended reply, or 3 for           9  1 if extended, otherwise it ends at 16
 //!       one on an inactive path                    10  the request's source (IPv6 or mapped
-//!   10  zero padding, at least 6 bytes                 address and port), or zeroes
-//!                                                  28  packets received
+//!   10  1 if from a lane's source port                 address and port), or zeroes
+//!   11  zero padding, at least 5 bytes             28  packets received
 //!                                                  36  highest counter received, plus one
-//!                                                  44  zeroes, up to 48
+//!                                                  44  bit 0: ECN marks are propagated
+//!                                                  45  zeroes, up to 48
 //! ```
 //!
 //! Handshake messages have fixed lengths.

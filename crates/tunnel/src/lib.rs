@@ -4,8 +4,9 @@
 //!
 //! Each module depends only on those listed before it:
 //!
-//! - [`header`], `drops`, `policer`: wire header, drop counters and rate limiting
+//! - [`header`], `lane`, `drops`, `policer`: wire header, substreams, drop counters and rate limiting
 //! - `packet`: IP parsing, segmentation, coalescing and fragmentation
+//! - `queue`: flow queueing and active queue management
 //! - `crypto`: Noise handshake, MACs, ciphers and replay window
 //! - `relay`: relay wire formats
 //! - `session`: per-session and per-peer state shared between threads
@@ -21,10 +22,12 @@ mod crypto;
 mod drops;
 mod handover;
 mod io;
+mod lane;
 mod multicast;
 mod packet;
 mod policer;
 mod proto;
+mod queue;
 mod relay;
 mod session;
 mod table;
@@ -38,12 +41,13 @@ pub mod header;
 
 pub use compat::*;
 pub use config::{
-    CandidateStatus, ControlSink, Desired, PathChange, PathState, PathStatus, RelayConfig, RelayStats, SeekRelays,
-    TunnelConfig, TunnelError, TunnelPeer,
+    CandidateStatus, ControlSink, DatapathOptions, Desired, PathChange, PathState, PathStatus, RelayConfig, RelayStats,
+    SeekRelays, TunnelConfig, TunnelError, TunnelPeer,
 };
 pub use handover::Handover;
 pub use header::is_ours;
 pub use io::tunnel::Tunnel;
+pub use lane::MAX_WORKERS;
 pub use multicast::{
     BROADCAST, Flow, HOST, Listeners, MulticastConfig, MulticastSink, MulticastTable, PolicyExemption, PolicyQuery,
     SenderTraffic, Verdicts,

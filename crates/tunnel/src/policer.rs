@@ -38,7 +38,7 @@ impl Policer {
         self.carried.load(Relaxed)
     }
 
-    /// Polices a batch of `bytes`. Only one thread may call this.
+    /// Polices a batch of `bytes`. Meant for one thread: of concurrent calls, only one may be charged.
     pub(crate) fn check(&self, bytes: usize, nanoseconds: u64) -> Allowed {
         let rate = self.bytes_per_second.load(Relaxed).max(1);
         let used = self.used_until.load(Relaxed).max(nanoseconds);

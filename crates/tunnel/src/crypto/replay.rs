@@ -5,7 +5,7 @@ const WINDOW: u64 = 8192;
 /// Ring size: a power of two for cheap indexing, and twice the window so that the head never overlaps the tail.
 const WORDS: usize = 2 * WINDOW as usize / 64;
 
-/// The replay window of one session and direction.
+/// The replay window of one lane.
 #[derive(Debug, Clone)]
 pub(crate) struct ReplayWindow {
     /// The highest accepted counter, plus one.
@@ -28,6 +28,18 @@ impl ReplayWindow {
     /// Restores the result of [`Self::words`]. Returns `None` if the size differs.
     pub(crate) fn from_words(next: u64, seen: &[u64]) -> Option<Self> {
         Some(Self { next, seen: seen.try_into().ok()?, received: 0 })
+    }
+
+    /// Adds the counters of `other`. The result rejects every counter that either window rejected.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        let next = self.next.max(other.next);
+        let mut seen = [0; WORDS];
+        for window in [&*self, other] {
+            for number in next.saturating_sub(WINDOW) / 64..window.next.div_ceil(64) {
+                seen[number as usize % WORDS] |= window.seen[number as usize % WORDS];
+            }
+        }
+        (self.next, self.seen) = (next, seen);
     }
 
     /// The number of accepted packets, and the highest counter plus one.
@@ -74,6 +86,21 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn merged_windows_equal_one_shared_window(steps in prop::collection::vec((0_usize..3, 1_u64..3000), 1..60)) {
+            let (mut lanes, mut shared) = ([const { ReplayWindow::new() }; 3], ReplayWindow::new());
+            let mut counter = 0;
+            for (lane, distance) in steps {
+                counter += distance;
+                lanes[lane].accept(counter);
+                shared.accept(counter);
+            }
+            let mut merged = ReplayWindow::new();
+            lanes.iter().for_each(|lane| merged.merge(lane));
+            let mut near = counter.saturating_sub(WINDOW + 100)..counter + 100;
+            prop_assert_eq!(near.find(|counter| merged.is_fresh(*counter) != shared.is_fresh(*counter)), None);
+        }
+
         #[test]
         fn matches_reference_model(
             steps in prop::collection::vec((0_u8..4, 0_u64..20_000), 1..400),

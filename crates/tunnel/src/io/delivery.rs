@@ -1,14 +1,17 @@
 //! Coalesces decrypted packets and writes them to the host.
 
 use std::io::{self, IoSlice};
+use std::time::Instant;
 
-use meshwork_sys::tun::VnetHeader;
+use meshwork_sys::tun::{VNET_HEADER_LEN, VnetHeader};
 
 use crate::drops::Drop;
 use crate::io::shared::Shared;
+use crate::lane::Lane;
 use crate::multicast::is_multicast_or_broadcast;
 use crate::packet::coalesce::{Coalesced, MAX_COALESCED, partial};
-use crate::packet::{Transport, ends, flow};
+use crate::packet::{Transport, ends};
+use crate::queue::FlowQueue;
 
 /// A decrypted packet in its receive buffer.
 #[derive(Debug)]
@@ -17,16 +20,67 @@ pub(crate) struct Opened<'a> {
     pub(crate) partial: bool,
 }
 
-impl Shared {
-    /// Writes a virtio-net header and packet to multicast listeners, or to the TUN queue of its flow, where the kernel
-    /// then puts the replies.
-    pub(crate) fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        let first = slices.get(1).map_or(&[][..], |first| first);
-        if ends(first).is_some_and(|(_, destination)| is_multicast_or_broadcast(destination)) {
-            return self.write_received(slices);
-        }
-        self.tun.write_to(if self.tun.queues() > 1 { flow(first) } else { 0 }, slices)
+/// Schedules one worker's writes to the host.
+pub(crate) struct HostWriter<'a> {
+    shared: &'a Shared,
+    backlog: FlowQueue,
+    /// The TUN queue of this round's last write.
+    last_queue: Option<usize>,
+}
+
+impl<'a> HostWriter<'a> {
+    pub(crate) fn new(shared: &'a Shared) -> Self {
+        Self { shared, backlog: FlowQueue::default(), last_queue: None }
     }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// See [`FlowQueue::wants`].
+    pub(crate) fn wants(&mut self, lane: Lane, read: usize) -> bool {
+        self.backlog.wants(lane, read)
+    }
+
+    /// Coalesces packets from the socket of `lane`, and writes or queues them.
+    pub(crate) fn push(&mut self, lane: Lane, packets: &mut [Opened<'_>]) {
+        deliver(self.shared, packets, |slices| {
+            if self.backlog.bypass(lane, slices.iter().map(|slice| slice.len()).sum()) {
+                self.last_queue = write_to_host(self.shared, lane, slices)?;
+            } else {
+                self.backlog.enqueue(self.shared.affinity.flow(headers(slices)), lane, slices, Instant::now());
+            }
+            Ok(())
+        });
+    }
+
+    /// Writes this round's share of the backlog. Returns the TUN queue on which to expect a reply.
+    pub(crate) fn finish_round(&mut self) -> Option<usize> {
+        let dropped = self.backlog.finish_round(Instant::now(), |lane, bytes| {
+            let (header, packet) = bytes.split_at(VNET_HEADER_LEN);
+            match write_to_host(self.shared, lane, &[IoSlice::new(header), IoSlice::new(packet)]) {
+                Ok(queue) => self.last_queue = queue,
+                Err(error) => self.shared.drops.add(refused(error), 1),
+            }
+        });
+        self.shared.drops.add(Drop::Congestion, dropped);
+        self.last_queue.take()
+    }
+}
+
+/// The slice that starts with the IP header.
+fn headers<'a>(slices: &'a [IoSlice<'_>]) -> &'a [u8] {
+    slices.get(1).map_or(&[], |first| first)
+}
+
+/// Writes a virtio-net header and packet to multicast listeners, or to the TUN queue of its flow, which it returns.
+fn write_to_host(shared: &Shared, lane: Lane, slices: &[IoSlice<'_>]) -> io::Result<Option<usize>> {
+    if ends(headers(slices)).is_some_and(|(_, destination)| is_multicast_or_broadcast(destination)) {
+        return shared.write_received(slices).map(|()| None);
+    }
+    let flow = shared.affinity.flow(headers(slices));
+    let queue = shared.affinity.queue(flow).or(lane.queue()).unwrap_or(flow as usize) % shared.tun.queues();
+    shared.tun.write_to(queue, slices).map(|()| Some(queue))
 }
 
 /// Coalesces `packets` and passes each result, with its virtio-net header, to `write`.

@@ -1,25 +1,23 @@
-//! The inbound thread: decrypts in place, validates, coalesces and writes to the TUN.
+//! A worker's inbound half: receives datagrams, decrypts them in place and validates them.
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use meshwork_sys::udp::{Arrival, ReceiveBatch};
+use meshwork_sys::udp::{Arrival, ReceiveBatch, UdpSocket};
 
-use crate::config::ControlSink;
 use crate::drops::Drop;
 use crate::header::{FLAG_PARTIAL_CHECKSUM, HEADER_LEN, Header, PacketType, is_ours};
-use crate::io::delivery::{Opened, deliver};
-use crate::io::outbound::{Poller, ReplySender};
+use crate::io::delivery::{HostWriter, Opened};
 use crate::io::relay::{forward, replicate};
-use crate::io::shared::{Event, Shared};
+use crate::io::shared::{Event, Shared, lock};
+use crate::lane::Lane;
 use crate::multicast::{is_link_local, is_multicast_or_broadcast};
-use crate::packet::fragments::{self, Reassembler};
-use crate::packet::{addresses, flow, length};
-use crate::proto::{ProbeReport, encode_reply, is_on_active_path, read_reply, read_request, reply_endpoint};
+use crate::packet::fragments;
+use crate::packet::{addresses, ecn, length};
+use crate::proto::{is_on_active_path, read_reply, read_request, reply_endpoint};
 use crate::relay::fanout::{HEAD_LEN, open_body};
 use crate::relay::{RELAY_LEN, RelayHeader};
 use crate::session::peer::Endpoint;
@@ -29,43 +27,70 @@ use crate::table::Table;
 /// Maximum GRO batches per receive call; see [`ReceiveBatch`].
 const MAX_BATCHES: usize = 64;
 /// Bytes to accumulate for coalescing. They are already received, so this adds no waiting.
-const COALESCE_BYTES: usize = 64 << 10;
+const COALESCE_BYTES: usize = 32 << 10;
+/// Less than the kernel charges a socket for a batch, in addition to its payload.
+const BATCH_OVERHEAD: usize = 512;
+/// The most that a socket can hold, so that a flood cannot prolong [`Inbound::drain`].
+const MAX_DRAIN_BYTES: usize = 17 << 20;
 
-/// Runs until the tunnel stops.
-pub(crate) fn run(shared: &Shared, control: Box<dyn ControlSink>) -> io::Result<()> {
-    let mut batch = ReceiveBatch::new(MAX_BATCHES);
-    let mut receiver = Receiver { shared, control, fragments: Reassembler::default() };
-    let mut replies = ReplySender::new(shared);
-    let mut poller = Poller::new(shared.wake.watch([shared.socket.as_fd()]));
-    let mut opened = Vec::with_capacity(1024);
-    loop {
-        if shared.socket.receive(&mut batch)? == 0 {
-            if !poller.rest()? {
+/// Forwards packets from peers to the host.
+pub(crate) struct Inbound<'a> {
+    receiver: Receiver<'a>,
+    batch: ReceiveBatch,
+    /// Empty between calls. Only the allocation is kept.
+    opened: Vec<Opened<'static>>,
+}
+
+impl<'a> Inbound<'a> {
+    pub(crate) fn new(shared: &'a Shared) -> Self {
+        let writer = HostWriter::new(shared);
+        let receiver = Receiver { shared, writer, lane: Lane::MAIN };
+        Self { receiver, batch: ReceiveBatch::new(MAX_BATCHES), opened: Vec::new() }
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.receiver.writer.has_backlog()
+    }
+
+    /// Reads this round's packets from a lane's socket. Returns the buffer space that they took.
+    pub(crate) fn receive(&mut self, lane: Lane, socket: &UdpSocket) -> io::Result<usize> {
+        let mut total = 0;
+        self.receiver.lane = lane;
+        while self.receiver.writer.wants(lane, total) {
+            total += socket.receive(&mut self.batch)? * BATCH_OVERHEAD;
+            total += self.receiver.take(&mut self.batch, &mut self.opened);
+            if !self.batch.is_full() {
+                break;
+            }
+        }
+        Ok(total)
+    }
+
+    /// See [`HostWriter::finish_round`].
+    pub(crate) fn finish_round(&mut self) -> Option<usize> {
+        self.receiver.writer.finish_round()
+    }
+
+    /// Delivers everything that a socket holds.
+    pub(crate) fn drain(&mut self, lane: Lane, socket: &UdpSocket) -> io::Result<()> {
+        let mut total = 0;
+        loop {
+            total += self.receive(lane, socket)?;
+            while self.has_backlog() {
+                self.finish_round();
+            }
+            if !self.batch.is_full() || total >= MAX_DRAIN_BYTES {
                 return Ok(());
             }
-            continue;
-        }
-        let delivered;
-        (opened, delivered) = receiver.take(&mut batch, opened);
-        if shared.is_stopping() {
-            return Ok(());
-        }
-        // Control packets arrive singly. Polling after them would dominate an idle node's CPU use.
-        match delivered {
-            Some(queue) => {
-                replies.send_replies(queue)?;
-                poller.reset();
-            }
-            None if poller.sleep()? => {}
-            None => return Ok(()),
         }
     }
 }
 
 struct Receiver<'a> {
     shared: &'a Shared,
-    control: Box<dyn ControlSink>,
-    fragments: Reassembler,
+    writer: HostWriter<'a>,
+    /// The lane of the socket being read.
+    lane: Lane,
 }
 
 /// A packet ready for delivery.
@@ -89,8 +114,8 @@ struct SessionCache<'a> {
 }
 
 impl<'a> SessionCache<'a> {
-    fn new(session: &'a Arc<Session>) -> Self {
-        Self { session, decryptor: session.decryptor(), admitted: None, from: None, packets: 0, bytes: 0 }
+    fn new(session: &'a Arc<Session>, lane: Lane) -> Self {
+        Self { session, decryptor: session.decryptor(lane), admitted: None, from: None, packets: 0, bytes: 0 }
     }
 
     /// Validates and counts a packet.
@@ -110,25 +135,23 @@ impl<'a> SessionCache<'a> {
 }
 
 impl Receiver<'_> {
-    /// Processes one receive call. Returns the emptied packet list and the TUN queue on which to expect a reply.
-    fn take(
-        &mut self,
-        batch: &mut ReceiveBatch,
-        opened: Vec<Opened<'static>>,
-    ) -> (Vec<Opened<'static>>, Option<usize>) {
-        let (table, mut delivered) = (self.shared.driver.table(), None);
-        let (mut current, mut opened, mut waiting) = (None, emptied(opened), 0);
-        for arrival in batch.arrivals() {
-            waiting += arrival.bytes.len();
-            self.handle(&table, &mut current, arrival, &mut opened);
-            if waiting >= COALESCE_BYTES {
-                delivered = self.deliver(&mut opened).or(delivered);
-                waiting = 0;
+    /// Processes one receive call and returns its size in bytes. `spare` lends its allocation.
+    fn take(&mut self, batch: &mut ReceiveBatch, spare: &mut Vec<Opened<'static>>) -> usize {
+        let table = self.shared.driver.table();
+        let (mut current, mut opened) = (None, emptied(std::mem::take(spare)));
+        let (mut received, mut delivered) = (0, 0);
+        for (arrival, class) in batch.arrivals_with_class() {
+            received += arrival.bytes.len();
+            self.handle(&table, &mut current, (arrival, class), &mut opened);
+            if received - delivered >= COALESCE_BYTES {
+                self.deliver(&mut opened);
+                delivered = received;
             }
         }
         self.settle(&mut current);
-        let delivered = self.deliver(&mut opened).or(delivered);
-        (emptied(opened), delivered)
+        self.deliver(&mut opened);
+        *spare = emptied(opened);
+        received
     }
 
     /// Processes one GRO batch.
@@ -136,7 +159,7 @@ impl Receiver<'_> {
         &mut self,
         table: &'t Table,
         current: &mut Option<SessionCache<'t>>,
-        arrival: Arrival<'b>,
+        (arrival, class): (Arrival<'b>, u8),
         opened: &mut Vec<Opened<'b>>,
     ) {
         let Arrival { bytes, segment_size, from, to } = arrival;
@@ -159,11 +182,16 @@ impl Receiver<'_> {
             }
             if !segment.first().copied().is_some_and(is_ours) {
                 self.settle(current);
-                self.control.datagram(segment, from, to);
+                if let Some(control) = lock(&self.shared.control).as_mut() {
+                    control.datagram(segment, from, to);
+                }
                 continue;
             }
             match self.open(table, current, segment, endpoint) {
-                Ok(Some(Delivery::Packet(packet))) => opened.push(packet),
+                Ok(Some(Delivery::Packet(packet))) => match ecn::decapsulate(packet.bytes, class) {
+                    true => opened.push(packet),
+                    false => self.shared.drops.add(Drop::Congestion, 1),
+                },
                 Ok(Some(Delivery::Reassembled(packet, partial))) => self.deliver_apart(opened, packet, partial),
                 Ok(None) => {}
                 Err(reason) => self.shared.drops.add(reason, 1),
@@ -198,7 +226,7 @@ impl Receiver<'_> {
     }
 
     /// Delivers a packet from a separate buffer, after those before it.
-    fn deliver_apart(&self, opened: &mut Vec<Opened<'_>>, mut packet: Vec<u8>, partial: bool) {
+    fn deliver_apart(&mut self, opened: &mut Vec<Opened<'_>>, mut packet: Vec<u8>, partial: bool) {
         self.deliver(opened);
         self.deliver(&mut vec![Opened { bytes: &mut packet, partial }]);
     }
@@ -212,7 +240,7 @@ impl Receiver<'_> {
 
     /// Decrypts and dispatches a datagram. Returns its inner packet, if any.
     fn open<'b, 't>(
-        &mut self,
+        &self,
         table: &'t Table,
         current: &mut Option<SessionCache<'t>>,
         segment: &'b mut [u8],
@@ -239,7 +267,7 @@ impl Receiver<'_> {
         }
         let length = if header.kind == PacketType::Divided { HEAD_LEN } else { segment.len() };
         let (sealed, body) = segment.split_at_mut_checked(length).ok_or(Drop::Malformed)?;
-        let current = self.find(table, current, header.index)?;
+        let current = self.find(table, current, header)?;
         let session = current.session;
         let (opened, newest) = current.decryptor.open(header, sealed)?;
         let plaintext = sealed.get_mut(HEADER_LEN..HEADER_LEN + opened).ok_or(Drop::Malformed)?;
@@ -248,16 +276,13 @@ impl Receiver<'_> {
             if !self.shared.notify(Event::Confirmed { index: header.index, from }) {
                 session.unconfirm();
             }
-        } else if newest && current.from != Some(from) && is_on_active_path(header.kind, plaintext) {
+        } else if newest && current.from != Some(from) && is_on_active_path(header, plaintext) {
             current.from = Some(from);
             self.watch_endpoint(session, from);
         }
         let index = header.index;
         match header.kind {
-            PacketType::Probe => {
-                let progress = current.decryptor.progress();
-                self.handle_probe(session, plaintext, progress, from).map(|()| None)
-            }
+            PacketType::Probe => self.handle_probe(session, plaintext, from).map(|()| None),
             PacketType::KeyExchange => {
                 self.shared.notify(Event::KeyExchange { index, half: plaintext.into() });
                 Ok(None)
@@ -280,13 +305,13 @@ impl Receiver<'_> {
 
     /// Adds a fragment and returns the packet when it is complete.
     fn add_fragment<'b>(
-        &mut self,
+        &self,
         table: &Table,
         current: &mut SessionCache<'_>,
         header: Header,
         fragment: &[u8],
     ) -> Result<Option<Delivery<'b>>, Drop> {
-        let reassembled = self.fragments.add(header.index, header.counter, header.flags, fragment);
+        let reassembled = lock(&self.shared.fragments).add(header.index, header.counter, header.flags, fragment);
         let Some((mut reassembled, flags)) = reassembled else { return Ok(None) };
         let whole = length(&reassembled).filter(|length| *length <= reassembled.len()).ok_or(Drop::Malformed)?;
         reassembled.truncate(whole);
@@ -298,12 +323,15 @@ impl Receiver<'_> {
         &self,
         table: &'t Table,
         current: &'c mut Option<SessionCache<'t>>,
-        index: u32,
+        header: Header,
     ) -> Result<&'c mut SessionCache<'t>, Drop> {
-        if current.as_ref().is_none_or(|current| current.session.local_index != index) {
-            let session = table.sessions.get(&index).ok_or(Drop::UnknownSession)?;
+        if current
+            .as_ref()
+            .is_none_or(|current| current.session.local_index != header.index || !current.decryptor.serves(header))
+        {
+            let session = table.sessions.get(&header.index).ok_or(Drop::UnknownSession)?;
             self.settle(current);
-            *current = Some(SessionCache::new(session));
+            *current = Some(SessionCache::new(session, Lane::of(header)));
         }
         current.as_mut().ok_or(Drop::UnknownSession)
     }
@@ -323,30 +351,19 @@ impl Receiver<'_> {
     }
 
     /// Answers a probe with the session's receive counters, or reports a reply.
-    fn handle_probe(
-        &self,
-        session: &Session,
-        plaintext: &[u8],
-        (received, next): (u64, u64),
-        from: Endpoint,
-    ) -> Result<(), Drop> {
+    fn handle_probe(&self, session: &Session, plaintext: &[u8], from: Endpoint) -> Result<(), Drop> {
         if let Some(request) = read_request(plaintext) {
-            let seen = Some(from.address).filter(|_| from.label.is_none());
-            let reply = encode_reply(request.token, request.all.then_some(ProbeReport { seen, received, next }));
-            let datagram = session.seal_to_vec(PacketType::Probe, &reply).ok_or(Drop::QueueFull)?;
-            return self.shared.send(from, &datagram).map_err(|_| Drop::SendFailed);
+            let (to, datagram) = request.reply(session, from).ok_or(Drop::QueueFull)?;
+            return self.shared.send(to, &datagram).map_err(|_| Drop::SendFailed);
         }
         let (token, report) = read_reply(plaintext).ok_or(Drop::Malformed)?;
         self.shared.notify(Event::Answer { index: session.local_index, token, report, at: Instant::now() });
         Ok(())
     }
 
-    /// Coalesces and writes the packets. Returns the last one's TUN queue.
-    fn deliver(&self, opened: &mut Vec<Opened<'_>>) -> Option<usize> {
-        let last = opened.last().map(|packet| flow(packet.bytes));
-        deliver(self.shared, opened, |slices| self.shared.write(slices));
+    fn deliver(&mut self, opened: &mut Vec<Opened<'_>>) {
+        self.writer.push(self.lane, opened);
         opened.clear();
-        last
     }
 }
 

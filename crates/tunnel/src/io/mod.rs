@@ -1,11 +1,15 @@
 //! The threads that move packets and drive the state machine. Only this module performs I/O.
 
+mod affinity;
 pub(crate) mod delivery;
 mod driver;
+mod encryptor;
 pub(crate) mod inbound;
 mod mirror;
 mod multicast;
 mod outbound;
 mod relay;
 mod shared;
+mod sockets;
 pub(crate) mod tunnel;
+mod worker;

@@ -1,4 +1,4 @@
-//! Relay forwarding, which runs on the inbound thread.
+//! Relay forwarding, which runs on a worker.
 
 use std::io::IoSlice;
 use std::sync::Arc;

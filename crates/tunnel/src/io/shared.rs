@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use meshwork_sys::tun::Tun;
@@ -12,12 +12,15 @@ use meshwork_sys::udp::UdpSocket;
 use meshwork_sys::wake::Wake;
 use meshwork_wire::PeerId;
 
-use crate::config::SeekRelays;
+use crate::config::{ControlSink, DatapathOptions, SeekRelays};
 use crate::drops::{Drop, Drops};
 use crate::header::Header;
+use crate::io::affinity::FlowAffinity;
 use crate::io::driver::Driver;
+use crate::io::encryptor::{Encryptor, split};
 use crate::io::multicast::MulticastForwarder;
-use crate::io::outbound::Encryptor;
+use crate::lane::Lane;
+use crate::packet::fragments::Reassembler;
 use crate::proto::{HandshakeFilter, Output, ProbeReport, Verdict};
 use crate::relay::RelayHeader;
 use crate::session::peer::{Endpoint, Peer};
@@ -65,8 +68,13 @@ pub(crate) enum Event {
 pub(crate) struct Shared {
     pub(crate) tun: Tun,
     pub(crate) socket: Arc<UdpSocket>,
-    /// Held from a TUN read until its packets are sent.
-    pub(crate) sending: Mutex<()>,
+    /// The lanes' send-only sockets, by TUN queue.
+    pub(crate) source_ports: Vec<UdpSocket>,
+    pub(crate) options: DatapathOptions,
+    pub(crate) affinity: FlowAffinity,
+    /// This and `fragments` are locked by the thread that reads the main socket.
+    pub(crate) control: Mutex<Option<Box<dyn ControlSink>>>,
+    pub(crate) fragments: Mutex<Reassembler>,
     pub(crate) drops: Drops,
     pub(crate) wake: Wake,
     pub(crate) driver: Driver,
@@ -84,7 +92,16 @@ pub(crate) struct Shared {
     pub(crate) mirrors: OnceLock<Vec<(IpAddr, IpAddr)>>,
 }
 
+/// Locks a mutex even if its last holder panicked.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Shared {
+    pub(crate) fn source_port(&self, lane: Lane) -> Option<&UdpSocket> {
+        self.source_ports.get(lane.queue()?)
+    }
+
     /// The current shared timestamp.
     pub(crate) fn milliseconds(&self) -> u64 {
         self.epoch.elapsed().as_millis() as u64
@@ -157,11 +174,20 @@ impl Shared {
                     tracing::debug!(%error, to = %to.address, "failed to send a control datagram");
                 }
             }
+            Output::ProbePort { lane, to, datagram } => {
+                if let Some(socket) = self.source_port(lane) {
+                    // A port that cannot send fails its validation.
+                    let _ = socket.try_send_segments(to.address, to.source, &[IoSlice::new(&datagram)], datagram.len());
+                }
+            }
             Output::Open { path } => {
                 let peer = path.session.peer.clone();
                 peer.open_path(path, |path, packets| {
                     let mut encryptor = Encryptor::new(self);
                     for mut packet in packets {
+                        let queue =
+                            split(&packet).and_then(|(_, packet)| self.affinity.queue(self.affinity.flow(packet)));
+                        encryptor.set_lane(queue.map_or(Lane::MAIN, Lane::of_queue));
                         encryptor.push(path, &mut packet);
                     }
                     encryptor.flush();

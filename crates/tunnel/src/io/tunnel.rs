@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -19,12 +19,16 @@ use meshwork_sys::udp::UdpSocket;
 use meshwork_sys::wake::Wake;
 use meshwork_wire::{Incarnation, PeerId};
 
-use crate::config::{ControlSink, Desired, PathChange, PathStatus, RelayStats, TunnelConfig, TunnelError, TunnelPeer};
+use crate::config::{
+    ControlSink, DatapathOptions, Desired, PathChange, PathStatus, RelayStats, TunnelConfig, TunnelError, TunnelPeer,
+};
 use crate::handover::Handover;
+use crate::io::affinity::FlowAffinity;
 use crate::io::driver::Driver;
 use crate::io::multicast::{MulticastForwarder, capture};
-use crate::io::shared::{Event, Shared};
-use crate::io::{inbound, outbound};
+use crate::io::shared::{Event, Shared, lock};
+use crate::io::sockets::{LaneSockets, open_source_ports};
+use crate::io::worker;
 use crate::multicast::{MulticastTable, SenderTraffic};
 use crate::proto::{HandshakeFilter, Machine};
 
@@ -40,6 +44,7 @@ pub struct Tunnel {
     /// Locked by the handshake thread while it runs.
     events: Arc<Mutex<Receiver<Event>>>,
     threads: Vec<JoinHandle<()>>,
+    lanes: Arc<LaneSockets>,
 }
 
 impl fmt::Debug for Tunnel {
@@ -68,6 +73,20 @@ impl Tunnel {
         socket: Arc<UdpSocket>,
         control: Box<dyn ControlSink>,
     ) -> Result<Self, TunnelError> {
+        Self::start_with(DatapathOptions::default(), former, config, (tun, socket), control)
+    }
+
+    /// Like [`Self::start_after`], with options. If they add sockets, this and [`Self::resume`] must be called in the
+    /// network namespace of `socket`.
+    pub fn start_with(
+        options: DatapathOptions,
+        former: Option<Handover>,
+        config: TunnelConfig,
+        (tun, socket): (Tun, Arc<UdpSocket>),
+        control: Box<dyn ControlSink>,
+    ) -> Result<Self, TunnelError> {
+        socket.report_traffic_class()?;
+        let source_ports = if options.spread_ports { open_source_ports(&socket, tun.queues()) } else { Vec::new() };
         let (events, received) = sync_channel(MAX_EVENTS);
         let now = Instant::now();
         let epoch = now.checked_sub(EPOCH_OFFSET).unwrap_or(now);
@@ -78,13 +97,18 @@ impl Tunnel {
         let seek_relays = config.relaying.seek.clone();
         let multicast = config.groups.clone().map(MulticastForwarder::new);
         let mut machine = Machine::new(config, Box::new(randomness), epoch);
+        machine.set_source_ports(source_ports.iter().map(|socket| socket.local_address().port()).collect());
         if let Some(former) = former {
             machine.resume(former.machine, now);
         }
         let shared = Arc::new(Shared {
             tun,
             socket,
-            sending: Mutex::default(),
+            source_ports,
+            options,
+            affinity: FlowAffinity::new(fastrand::u64(..)),
+            control: Mutex::default(),
+            fragments: Mutex::default(),
             drops: Default::default(),
             wake: Wake::new()?,
             driver: Driver::new(machine),
@@ -98,24 +122,41 @@ impl Tunnel {
             seek_relays,
             multicast,
         });
-        let mut tunnel = Self { shared, events: Arc::new(Mutex::new(received)), threads: Vec::new() };
+        let mut tunnel =
+            Self { shared, events: Arc::new(Mutex::new(received)), threads: Vec::new(), lanes: Arc::default() };
         tunnel.run(control)?;
         Ok(tunnel)
     }
 
     fn run(&mut self, control: Box<dyn ControlSink>) -> io::Result<()> {
-        let outbound = self.shared.clone();
-        self.spawn("mesh-out", move || report(&outbound, "sending", outbound::run(&outbound)))?;
-        let inbound = self.shared.clone();
-        self.spawn("mesh-in", move || report(&inbound, "receiving", inbound::run(&inbound, control)))?;
+        *lock(&self.shared.control) = Some(control);
+        if self.shared.options.socket_group {
+            match LaneSockets::open(&self.shared) {
+                Ok(lanes) => self.lanes = Arc::new(lanes),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to share the UDP port; one worker will decrypt all packets");
+                }
+            }
+        }
+        for number in 0..self.workers() {
+            let (shared, lanes) = (self.shared.clone(), self.lanes.clone());
+            let work = move || report(&shared, "forwarding", worker::run(&shared, &lanes, number));
+            self.spawn(&format!("mesh-worker-{number}"), work)?;
+        }
         if self.shared.multicast.is_some() {
             let groups = self.shared.clone();
             self.spawn("mesh-groups", move || report(&groups, "forwarding multicast", capture::run(&groups)))?;
         }
         let (shared, events) = (self.shared.clone(), self.events.clone());
         self.spawn("mesh-handshake", move || {
-            shared.run_handshakes(&events.lock().unwrap_or_else(PoisonError::into_inner));
+            shared.run_handshakes(&lock(&events));
         })
+    }
+
+    /// The number of worker threads.
+    #[must_use]
+    pub fn workers(&self) -> usize {
+        worker::count(&self.shared)
     }
 
     /// For each `(probe, mirror)`, returns packets from `probe` to `mirror` to the host with their addresses swapped, and
@@ -127,7 +168,11 @@ impl Tunnel {
     /// Stops forwarding after flushing the packets already read. New packets queue in the kernel.
     pub fn pause(&mut self) {
         self.end_threads();
-        let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = std::mem::take(&mut self.lanes).drain(&self.shared) {
+            tracing::warn!(%error, "failed to drain the workers' sockets; their packets are lost");
+        }
+        *lock(&self.shared.control) = None;
+        let events = lock(&self.events);
         // The remaining events may confirm a session.
         self.shared.drain_events(&events);
         self.shared.drain_outputs();

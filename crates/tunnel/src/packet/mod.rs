@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod coalesce;
+pub(crate) mod ecn;
 pub(crate) mod fragments;
 pub(crate) mod ip_fragment;
 pub(crate) mod segment;
@@ -55,13 +56,18 @@ pub(crate) fn ends(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// Hashes a packet's addresses and ports.
-pub(crate) fn flow(packet: &[u8]) -> usize {
-    let addresses = if packet.first().is_some_and(|first| first >> 4 == 4) { 12..20 } else { 8..IPV6_HEADER };
-    let ports = Transport::find(packet).map_or(0, |transport| read_u32(packet, transport.start));
-    let mixed = addresses.step_by(4).fold(ports, |mixed, at| mixed ^ read_u32(packet, at));
-    // Multiplicative hashing spreads low-bit differences (Knuth, 6.4).
-    (mixed.wrapping_mul(0x9e37_79b1) >> 16) as usize
+/// Hashes a packet's addresses, protocol and ports. Both directions of a flow have the same hash.
+pub(crate) fn flow_hash(packet: &[u8], seed: u64) -> u32 {
+    // Multiplicative hashing (Knuth, 6.4). The rotation brings the well-mixed bits down.
+    let mix = |state: u64, word: u32| (state ^ u64::from(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
+    let (first, size) = if packet.first().is_some_and(|first| first >> 4 == 4) { (12, 4) } else { (8, 16) };
+    let transport = Transport::find(packet);
+    let [source, destination] = [0, 1].map(|end| {
+        let port = transport.map_or(0, |transport| read_u16(packet, transport.start + 2 * end));
+        let address = (0..size).step_by(4).map(|at| read_u32(packet, first + end * size + at));
+        address.fold(mix(seed, port.into()), mix)
+    });
+    mix(source.wrapping_add(destination), transport.map_or(0, |transport| transport.protocol.into())) as u32
 }
 
 /// The layout of an unfragmented TCP or UDP packet.

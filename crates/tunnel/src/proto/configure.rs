@@ -110,6 +110,8 @@ impl Machine {
     fn remove(&mut self, id: PeerId) {
         self.abandon_attempt(id);
         self.end_circuits(id);
+        self.end_circuits_through(id);
+        self.end_transit_of(id);
         let Some(mut state) = self.peers.remove(&id) else { return };
         self.forget_deadline(id, state.scheduled_deadline());
         self.release_key(id, state.peer.noise_key);

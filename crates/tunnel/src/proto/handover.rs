@@ -15,7 +15,7 @@ use crate::crypto::pair_secret::PairSecretState;
 use crate::proto::handshake::key_exchange::KeyExchange;
 use crate::proto::peer_state::{PeerState, Pending, RetiredSession};
 use crate::proto::{Machine, Path};
-use crate::session::peer::Endpoint;
+use crate::session::peer::{Endpoint, PathFeatures};
 use crate::session::{Session, SessionState};
 
 /// How long inherited peers survive without being configured. Rejoining takes seconds; this gives an operator time to
@@ -27,6 +27,15 @@ const INHERITED_PEER_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct MachineState {
     local: Vec<IpNet>,
     peers: Vec<SavedPeer>,
+}
+
+impl MachineState {
+    pub(crate) fn discard_sessions(&mut self) {
+        for peer in &mut self.peers {
+            (peer.current, peer.previous, peer.pending, peer.retired) = (None, None, None, None);
+            peer.waiting.clear();
+        }
+    }
 }
 
 /// One peer.
@@ -85,7 +94,7 @@ impl Machine {
         let accepted = |session: &SessionState| self.secrets.iter().any(|secret| secret.key_id == session.key_id);
         let resume = |session: SessionState| {
             let session = Some(session).filter(accepted)?;
-            session.resume(shared.clone(), now).map(Arc::new)
+            session.resume(shared.clone(), now).map(|session| Arc::new(session.with_mtu(self.config.inner_mtu)))
         };
         peer_state.current = state.current.and_then(resume);
         peer_state.previous = state.previous.and_then(resume);
@@ -103,7 +112,7 @@ impl Machine {
         sessions.for_each(|session| self.sessions.insert_mut(session.local_index, session.clone()));
         // Open the path now, so that the first packet need not wait for the handshake thread.
         if let (Some(session), Some(endpoint)) = (peer_state.current.clone(), peer_state.endpoint) {
-            shared.open_path(Arc::new(Path { session, endpoint, mtu: usize::MAX }), |_, _| {});
+            shared.open_path(Arc::new(Path::new(session, endpoint, usize::MAX, PathFeatures::default())), |_, _| {});
             peer_state.start_monitoring(now);
         }
         self.peers.insert(id, peer_state);
@@ -249,5 +258,20 @@ mod tests {
         take_over(&mut pair, secrets(&[8]));
         assert!(pair.nodes[0].machine.sessions.is_empty());
         assert_eq!(pair.state(0), PathState::Idle);
+    }
+
+    #[test]
+    fn successor_without_sessions_sends_only_with_new_keys() {
+        let mut pair = Pair::introduced(6, Faults::default());
+        pair.establish();
+        pair.exchange_traffic(2);
+        let mut state = pair.nodes[0].machine.state(pair.now);
+        state.discard_sessions();
+        pair.nodes[0] = Node::new(0, 2, secrets(&[7]), pair.now);
+        pair.nodes[0].machine.resume(state, pair.now);
+        assert!(pair.nodes[0].machine.sessions.is_empty() && !pair.send(0));
+        pair.introduce(1, false);
+        pair.exchange_traffic(2);
+        assert!(pair.send(0) && !pair.nodes[0].delivered.is_empty());
     }
 }

@@ -32,6 +32,7 @@ use zeroize::Zeroizing;
 
 use crate::config::{PathChange, PathStatus, TunnelConfig};
 use crate::crypto::macs::SecretKeys;
+use crate::lane::Lane;
 use crate::multicast::MulticastTable;
 use crate::relay::Label;
 use crate::session::Session;
@@ -42,7 +43,7 @@ pub(crate) use handover::MachineState;
 use handshake::early::EarlyInitiations;
 pub(crate) use handshake::filter::{HandshakeFilter, Verdict};
 use handshake::key_exchange::KeyExchange;
-pub(crate) use path::probes::{ProbeReport, encode_reply, is_on_active_path, read_reply, read_request};
+pub(crate) use path::probes::{ProbeReport, is_on_active_path, read_reply, read_request};
 use peer_state::PeerState;
 use relay::transit::Transit;
 
@@ -51,6 +52,8 @@ use relay::transit::Transit;
 pub(crate) enum Output {
     /// Send a datagram.
     Send { to: Endpoint, datagram: Vec<u8> },
+    /// Send a datagram from a lane's source port.
+    ProbePort { lane: Lane, to: Endpoint, datagram: Vec<u8> },
     /// Send the queued packets, then use this path.
     Open { path: Arc<Path> },
     /// Close the path and drop the queued packets.
@@ -83,6 +86,8 @@ pub(crate) struct Machine {
     labels: DoubleBuffer<BTreeMap<Label, LabelEntry>>,
     /// The keepalive interval for idle peers.
     keepalive: Duration,
+    /// The lanes' source ports, by TUN queue.
+    source_ports: Vec<u16>,
     initiations: u64,
     outputs: VecDeque<Output>,
     /// Unread path changes.
@@ -112,6 +117,7 @@ impl Machine {
             transit: Transit::default(),
             labels: DoubleBuffer::default(),
             keepalive: path::KEEPALIVE,
+            source_ports: Vec::new(),
             initiations: 0,
             outputs: VecDeque::new(),
             path_changes: VecDeque::new(),

@@ -20,10 +20,11 @@ use crate::proto::path::candidate::Candidate;
 use crate::proto::path::liveness::{Liveness, PROBE_INTERVAL};
 use crate::proto::path::loss::LossEstimator;
 use crate::proto::path::mtu::MIN_MTU;
+use crate::proto::path::ports::PortValidator;
 use crate::proto::path::selection::{ActivePath, LOSS_THRESHOLD, PathSelector, ProbeReason};
 use crate::proto::relay::circuits::PeerCircuits;
-use crate::session::peer::{Endpoint, Peer};
-use crate::session::{REKEY_PACKETS, Session};
+use crate::session::Session;
+use crate::session::peer::{Endpoint, PathFeatures, Peer};
 
 /// Initial handshake timeout, above any reasonable round-trip time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -154,6 +155,11 @@ pub(super) struct PeerState {
     pub(super) answered: Option<Instant>,
     /// The peer supports fragments and extended probe replies.
     pub(super) supports_extensions: bool,
+    pub(super) supports_ecn: bool,
+    pub(super) ports: PortValidator,
+    /// Our address as the peer sees it on the active path.
+    pub(super) seen_on_path: Option<SocketAddr>,
+    pub(super) published_features: PathFeatures,
     in_use: bool,
     /// The sent byte count at the last full-sized liveness probe.
     sized_at: u64,
@@ -163,7 +169,7 @@ pub(super) struct PeerState {
     pub(super) monitored_until: Option<Instant>,
     /// When it was last probed as a prospective relay hop.
     pub(super) tried_at: Option<Instant>,
-    /// The path MTU last published to the outbound thread.
+    /// The path MTU last published to the workers.
     published_mtu: usize,
     pub(super) failures: u32,
     pub(super) wanted_since: Option<Instant>,
@@ -199,6 +205,10 @@ impl PeerState {
             last_hole_punch: None,
             answered: None,
             supports_extensions: false,
+            supports_ecn: false,
+            ports: PortValidator::default(),
+            seen_on_path: None,
+            published_features: PathFeatures::default(),
             in_use: false,
             sized_at: 0,
             has_traffic: false,
@@ -223,7 +233,8 @@ impl PeerState {
         let pending = self.pending.iter().map(|pending| pending.since + PENDING_AGE);
         let retired = self.retired.iter().map(|retired| retired.until);
         let attempt = self.attempt.iter().map(|attempt| attempt.retry_at);
-        let candidates = [self.candidates.deadline(), self.mtu_deadline(), self.relaying.deadline()];
+        let candidates =
+            [self.candidates.deadline(), self.mtu_deadline(), self.relaying.deadline(), self.ports.deadline()];
         let asked = [self.liveness.at(), self.exchange.deadline(), self.inherited_until]
             .into_iter()
             .chain(candidates)
@@ -254,9 +265,10 @@ impl PeerState {
         self.inherited_until.is_some_and(|until| now < until)
     }
 
-    /// A new incarnation may run an older version without fragment support.
+    /// A new incarnation may run an older version.
     pub(super) fn reset_capabilities(&mut self) {
-        self.supports_extensions = false;
+        (self.supports_extensions, self.supports_ecn) = (false, false);
+        self.ports.reset();
         self.candidates.reset_mtus();
     }
 
@@ -278,14 +290,15 @@ impl PeerState {
         self.has_traffic = sent > 0 && ago(sent) < IDLE_TIMEOUT;
         self.in_use = self.has_traffic || self.monitored_until.is_some_and(|until| now < until);
         let rekey_age = if session.initiator { REKEY_AGE } else { RESPONDER_REKEY_AGE };
-        let stale = now.saturating_duration_since(session.created) >= rekey_age || session.sealed() >= REKEY_PACKETS;
+        let stale = now.saturating_duration_since(session.created) >= rekey_age || session.needs_rekey();
         let silent = self.answered.map_or(Duration::MAX, |answered| now.saturating_duration_since(answered));
         self.liveness.check_liveness(silent, now);
         let dead = self.liveness.is_dead();
         if dead {
             let heard = self.shared.heard.load(Relaxed);
+            let unanswered = self.liveness.silence(now).map_or(Duration::ZERO, |(_, waited)| waited);
             self.reason = match ago(heard) {
-                heard if heard < silent / 2 => "the peer sends packets but does not answer probes".to_owned(),
+                heard if heard < unanswered / 2 => "the peer sends packets but does not answer probes".to_owned(),
                 heard => format!("no packets received for {} s", heard.as_secs()),
             };
         }
@@ -357,7 +370,7 @@ impl PeerState {
     }
 
     /// The largest packet to send unfragmented on the active path.
-    fn mtu(&self) -> usize {
+    pub(super) fn mtu(&self) -> usize {
         let Some(candidate) = self.active_candidate() else { return usize::MAX };
         match candidate.is_direct() && candidate.mtu.is_whole() {
             // Multicast is not limited by a route's MTU, so it exceeds the probed size after the host's MTU has changed.

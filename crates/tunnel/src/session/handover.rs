@@ -1,8 +1,6 @@
 //! Exports and restores a session for a takeover.
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
@@ -11,7 +9,7 @@ use meshwork_wire::Incarnation;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::{Keys, Session};
+use super::{Keys, Session, Windows};
 use crate::crypto::cipher::Cipher;
 use crate::crypto::replay::ReplayWindow;
 use crate::session::peer::Peer;
@@ -44,7 +42,7 @@ impl Session {
     /// Exports the session, which must not encrypt afterwards.
     pub(crate) fn state(&self, now: Instant) -> SessionState {
         let [send, receive] = &self.raw;
-        let window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let window = self.windows.merged();
         let (opened, seen) = window.words();
         SessionState {
             local_index: self.local_index,
@@ -79,7 +77,7 @@ impl SessionState {
         let created = now.checked_sub(self.age).unwrap_or(now);
         Some(Session {
             next: AtomicU64::new(self.sealed.saturating_add(COUNTER_GAP)),
-            window: Mutex::new(ReplayWindow::from_words(self.opened, &self.seen)?),
+            windows: Windows::inherit(ReplayWindow::from_words(self.opened, &self.seen)?),
             confirmed: AtomicBool::new(self.confirmed),
             ..Session::new(&keys, self.local_index, peer, created)?
         })
@@ -92,7 +90,9 @@ mod tests {
 
     use super::*;
     use crate::drops::Drop;
-    use crate::header::{Header, PacketType};
+    use crate::header::{Header, PacketType, SEALED_OVERHEAD};
+    use crate::lane::Lane;
+    use crate::session::{REKEY_PACKETS, STOP_PACKETS};
 
     fn session(send: u8, receive: u8) -> Session {
         let keys = Keys {
@@ -136,5 +136,46 @@ mod tests {
         let successor = passed_on(&here);
         assert_eq!(successor.sealed(), 5 + (1 << 20));
         assert!(successor.is_confirmed() && successor.incarnation == here.incarnation);
+    }
+
+    fn on_lane(session: &Session, queue: usize) -> Vec<u8> {
+        let mut out = vec![0; SEALED_OVERHEAD];
+        assert!(session.seal(
+            PacketType::Data,
+            Lane::of_queue(queue).flags(),
+            session.reserve(1).unwrap(),
+            &[],
+            &mut out
+        ));
+        out
+    }
+
+    #[test]
+    fn lanes_drift_apart_without_loss_or_replay() {
+        let (here, there) = (session(1, 2), session(2, 1));
+        let slow = on_lane(&there, 0);
+        there.reserve(1_000_000).unwrap();
+        let [in_flight, fast, other] = [3, 1, 2].map(|queue| on_lane(&there, queue));
+        for datagram in [&fast, &other, &slow] {
+            assert_eq!(open(&here, datagram), Ok((0, true)));
+        }
+        assert_eq!(here.progress(), (3, there.sealed()));
+        let successor = passed_on(&passed_on(&here));
+        for datagram in [&fast, &other, &slow] {
+            assert_eq!([open(&here, datagram), open(&successor, datagram)], [Err(Drop::Replay); 2]);
+            let mut moved = datagram.clone();
+            moved[2] = Lane::of_queue(9).flags();
+            assert_eq!(open(&here, &moved), Err(Drop::Forged));
+        }
+        assert!(open(&successor, &in_flight).is_ok());
+    }
+
+    #[test]
+    fn jumbo_frames_lower_the_key_limits() {
+        for (mtu, is_limited) in [(1400, false), (8900, true)] {
+            let session = session(1, 2).with_mtu(mtu);
+            session.reserve(REKEY_PACKETS / 6).unwrap();
+            assert_eq!([session.needs_rekey(), session.reserve(STOP_PACKETS / 6).is_none()], [is_limited; 2]);
+        }
     }
 }

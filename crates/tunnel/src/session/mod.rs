@@ -1,14 +1,15 @@
-//! A session: two keys, a counter and a replay window.
+//! A session: two keys, a counter and a replay window per lane.
 //!
-//! Counters are reserved atomically, so threads can encrypt concurrently. Only the inbound thread decrypts. Nothing is
-//! sent on a session until the peer has confirmed the keys.
+//! Counters are reserved atomically, so threads can encrypt concurrently. Nothing is sent on a session until
+//! the peer has confirmed the keys.
 
 mod handover;
 pub(crate) mod peer;
+mod windows;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use meshwork_identity::KeyId;
@@ -17,17 +18,21 @@ use zeroize::Zeroizing;
 
 use crate::crypto::cipher::{Cipher, Key};
 use crate::crypto::noise::Keys;
-use crate::crypto::replay::ReplayWindow;
 use crate::drops::Drop;
 use crate::header::{HEADER_LEN, Header, PacketType, SEALED_OVERHEAD, TAG_LEN};
+use crate::lane::Lane;
 use crate::session::peer::Peer;
 
 pub(crate) use handover::SessionState;
+pub(crate) use windows::Decryptor;
+use windows::Windows;
 
 /// Packets before a rekey. It leaves time for retries: AES-GCM keeps forgery odds under 2^-60 for 2^32 such packets.
 pub(crate) const REKEY_PACKETS: u64 = 1 << 26;
 /// The hard limit on packets per key.
 const STOP_PACKETS: u64 = 1 << 28;
+/// The packet size that both limits assume.
+const STANDARD_MTU: u64 = 1500;
 
 /// Keys in use with one peer.
 pub(crate) struct Session {
@@ -44,7 +49,9 @@ pub(crate) struct Session {
     /// The raw send and receive keys, kept for a takeover.
     raw: [Zeroizing<[u8; 32]>; 2],
     next: AtomicU64,
-    window: Mutex<ReplayWindow>,
+    /// How many standard packets one packet counts for in the key's limits.
+    packet_weight: u64,
+    windows: Windows,
     confirmed: AtomicBool,
 }
 
@@ -70,9 +77,20 @@ impl Session {
             open: keys.cipher.key(&keys.receive)?,
             raw: [keys.send.clone(), keys.receive.clone()],
             next: AtomicU64::new(0),
-            window: Mutex::new(ReplayWindow::new()),
+            packet_weight: 1,
+            windows: Windows::default(),
             confirmed: AtomicBool::new(keys.initiator),
         })
+    }
+
+    /// Lowers the packet limits for jumbo frames, because AES-GCM's bounds depend on the number of blocks.
+    pub(crate) fn with_mtu(self, inner_mtu: u32) -> Self {
+        Self { packet_weight: u64::from(inner_mtu).div_ceil(STANDARD_MTU).max(1), ..self }
+    }
+
+    /// Whether the key has encrypted enough to be replaced.
+    pub(crate) fn needs_rekey(&self) -> bool {
+        self.sealed() >= REKEY_PACKETS / self.packet_weight
     }
 
     /// Whether the other side has proven that it holds the keys. An initiator knows from the response.
@@ -98,7 +116,7 @@ impl Session {
     /// Reserves `count` counters and returns the first. `None` if the key is exhausted.
     pub(crate) fn reserve(&self, count: u64) -> Option<u64> {
         let first = self.next.fetch_add(count, Relaxed);
-        (first + count <= STOP_PACKETS).then_some(first)
+        (first.saturating_add(count).saturating_mul(self.packet_weight) <= STOP_PACKETS).then_some(first)
     }
 
     /// Encrypts `plaintext` with a reserved counter into `out`, which is [`SEALED_OVERHEAD`] longer.
@@ -122,37 +140,16 @@ impl Session {
 
     /// Decrypts one datagram; see [`Decryptor::open`].
     pub(crate) fn open(&self, header: Header, datagram: &mut [u8]) -> Result<(usize, bool), Drop> {
-        self.decryptor().open(header, datagram)
+        self.decryptor(Lane::of(header)).open(header, datagram)
     }
 
-    /// Locks the replay window for a batch of datagrams.
-    pub(crate) fn decryptor(&self) -> Decryptor<'_> {
-        Decryptor { key: &self.open, window: self.window.lock().unwrap_or_else(PoisonError::into_inner) }
+    /// Locks a lane's replay window for a batch of datagrams.
+    pub(crate) fn decryptor(&self, lane: Lane) -> Decryptor<'_> {
+        self.windows.decryptor(&self.open, lane)
     }
-}
 
-/// The receiving half of a session, locked for a batch.
-pub(crate) struct Decryptor<'a> {
-    key: &'a Key,
-    window: MutexGuard<'a, ReplayWindow>,
-}
-
-impl Decryptor<'_> {
     /// The number of accepted packets, and the highest counter plus one.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        self.window.progress()
-    }
-
-    /// Decrypts in place, after the header. Returns the plaintext length and whether the counter is the highest so far.
-    pub(crate) fn open(&mut self, header: Header, datagram: &mut [u8]) -> Result<(usize, bool), Drop> {
-        let sealed = datagram.get_mut(HEADER_LEN..).ok_or(Drop::Malformed)?;
-        let (body, tag) = sealed.split_last_chunk_mut::<TAG_LEN>().ok_or(Drop::Malformed)?;
-        if !self.window.is_fresh(header.counter) {
-            return Err(Drop::Replay);
-        }
-        if !self.key.open(header.nonce(), tag, body) {
-            return Err(Drop::Forged);
-        }
-        Ok((body.len(), self.window.accept(header.counter)))
+        self.windows.progress()
     }
 }

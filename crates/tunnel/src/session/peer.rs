@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwapOption;
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
+use crate::lane::Lane;
 use crate::relay::Label;
 use crate::session::Session;
 
@@ -51,12 +52,40 @@ impl Endpoint {
 }
 
 /// A confirmed session and its active path.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Path {
     pub(crate) session: Arc<Session>,
     pub(crate) endpoint: Endpoint,
     /// The path MTU. Larger inner packets are fragmented.
     pub(crate) mtu: usize,
+    pub(crate) features: PathFeatures,
+    /// The lanes that had to fragment a packet.
+    fragmenting: AtomicU16,
+}
+
+/// What probes have shown a path to support.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct PathFeatures {
+    /// Congestion marks on outer headers reach the inner packets.
+    pub(crate) ecn: bool,
+    /// The lanes whose own source port reaches the peer.
+    pub(crate) lane_ports: u16,
+}
+
+impl Path {
+    pub(crate) const fn new(session: Arc<Session>, endpoint: Endpoint, mtu: usize, features: PathFeatures) -> Self {
+        Self { session, endpoint, mtu, features, fragmenting: AtomicU16::new(0) }
+    }
+
+    /// The lane to use instead of `lane`. Fragments have no room for a lane number, so the packets behind one follow it
+    /// on the main lane, where they cannot overtake it.
+    pub(crate) fn lane(&self, lane: Lane, needs_fragments: bool) -> Lane {
+        let is_diverted = self.fragmenting.load(Relaxed) & lane.bit() != 0;
+        if needs_fragments && !is_diverted {
+            self.fragmenting.fetch_or(lane.bit(), Relaxed);
+        }
+        if needs_fragments || is_diverted { Lane::MAIN } else { lane }
+    }
 }
 
 /// The packet threads' view of a peer.

@@ -9,9 +9,10 @@ use meshwork_sys::tun::{GsoKind, VNET_HEADER_LEN, VnetHeader};
 
 use crate::drops::Drop;
 use crate::io::delivery::{Opened, deliver};
+use crate::io::encryptor::Encryptor;
 use crate::io::multicast::{MulticastForwarder, send_to_peers};
-use crate::io::outbound::{Encryptor, Poller};
 use crate::io::shared::Shared;
+use crate::io::worker::Poller;
 use crate::multicast::flow::{PacketClass, is_later_fragment};
 use crate::multicast::{Flow, MulticastTable, PolicyQuery, is_link_local};
 use crate::packet::length;
@@ -28,25 +29,18 @@ const REPORT_RATE_LIMIT: u64 = 20_000;
 pub(crate) fn run(shared: &Shared) -> io::Result<()> {
     let Some(multicast) = &shared.multicast else { return Ok(()) };
     let mut batch = PacketBatch::new(BATCH_SIZE);
-    let mut poller = Poller::new(shared.wake.watch(multicast.config.sockets.iter().map(AsFd::as_fd)));
+    let mut poller = Poller::new(shared)?;
+    multicast.config.sockets.iter().try_for_each(|socket| poller.set.add(socket.as_fd(), 1))?;
     let mut capture = Capture { shared, multicast, encryptor: Encryptor::new(shared), budgets: BTreeMap::new() };
-    loop {
-        let mut served = false;
+    while !shared.is_stopping() {
+        poller.wait()?;
         for socket in multicast.config.sockets.iter() {
             if socket.receive(&mut batch)? > 0 {
-                served = true;
                 capture.take(&mut batch);
             }
         }
-        if shared.is_stopping() {
-            return Ok(());
-        }
-        if served {
-            poller.reset();
-        } else if !poller.rest()? {
-            return Ok(());
-        }
     }
+    Ok(())
 }
 
 struct Capture<'a> {

@@ -8,7 +8,7 @@ use meshwork_sys::udp::MAX_SEND_BYTES;
 
 use crate::drops::Drop;
 use crate::header::{PacketType, SEALED_OVERHEAD};
-use crate::io::outbound::split;
+use crate::io::encryptor::split;
 use crate::io::shared::Shared;
 use crate::packet;
 use crate::packet::batch::Batch;

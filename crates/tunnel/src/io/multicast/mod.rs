@@ -18,8 +18,8 @@ use meshwork_sys::multicast::may_exceed_mtu;
 use meshwork_sys::tun::{GsoKind, VNET_HEADER_LEN, VnetHeader};
 
 use crate::drops::Drop;
+use crate::io::encryptor::{Encryptor, forward_to_peer};
 use crate::io::multicast::fanout::{FanoutSender, fanout_path};
-use crate::io::outbound::{Encryptor, forward_to_peer};
 use crate::io::shared::Shared;
 use crate::multicast::flow::{PacketClass, is_later_fragment};
 use crate::multicast::senders::Senders;
@@ -43,7 +43,7 @@ pub(crate) struct MulticastForwarder {
     pub(crate) senders: Senders,
     /// The links being captured.
     links: Mutex<Vec<u32>>,
-    /// Limits multicast delivery to half of the inbound thread's time, so that it cannot starve unicast.
+    /// Limits multicast delivery to half of a worker's time, so that it cannot starve unicast.
     receiving: Policer,
     /// How long the last packet took, in nanoseconds.
     latest: AtomicU64,
@@ -144,7 +144,7 @@ fn ethernet(group: IpAddr) -> [u8; 6] {
 }
 
 impl Shared {
-    /// Delivers a peer's packet to local listeners. Runs on the inbound thread.
+    /// Delivers a peer's packet to local listeners. Runs on a worker.
     pub(crate) fn write_received(&self, slices: &[IoSlice<'_>]) -> io::Result<()> {
         let Some(multicast) = &self.multicast else { return Ok(()) };
         let begun = Instant::now();

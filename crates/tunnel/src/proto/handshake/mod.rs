@@ -70,6 +70,7 @@ impl Machine {
     fn install_pending(&mut self, id: PeerId, keys: &Keys, index: u32, answered: Endpoint, now: Instant) {
         let Some(state) = self.peers.get_mut(&id) else { return };
         let Some(session) = Session::new(keys, index, state.shared.clone(), now) else { return };
+        let session = session.with_mtu(self.config.inner_mtu);
         let session = Arc::new(session);
         let replaced = state.pending.replace(Pending { session: session.clone(), answered, since: now });
         if let Some(replaced) = replaced {
@@ -92,7 +93,8 @@ impl Machine {
         let endpoint = attempt.reached(from);
         self.abandon_attempt(id);
         let Some(state) = self.peers.get_mut(&id) else { return Ok(()) };
-        let session = Session::new(&keys, index, state.shared.clone(), now).map(Arc::new).ok_or(Drop::Forged)?;
+        let session = Session::new(&keys, index, state.shared.clone(), now).ok_or(Drop::Forged)?;
+        let session = Arc::new(session.with_mtu(self.config.inner_mtu));
         self.sessions.insert_mut(index, session.clone());
         // Confirm the session, so that the responder can use it.
         if let Some(datagram) = session.seal_to_vec(PacketType::Data, &[]) {

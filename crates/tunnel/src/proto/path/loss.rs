@@ -89,7 +89,7 @@ mod tests {
     fn tracks_loss_and_ignores_counter_gap() {
         let (mut loss_estimator, now) = (LossEstimator::default(), Instant::now());
         let update = |loss_estimator: &mut LossEstimator, received, next| {
-            loss_estimator.update(7, ProbeReport { seen: None, received, next }, now);
+            loss_estimator.update(7, ProbeReport { received, next, ..ProbeReport::default() }, now);
             loss_estimator.loss(now).map(|loss| (loss * 1000.0).round() as u32)
         };
         assert_eq!(update(&mut loss_estimator, 0, 0), None);
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn excludes_probes_on_other_paths() {
         let (mut loss_estimator, now) = (LossEstimator::default(), Instant::now());
-        let report = |received, next| ProbeReport { seen: None, received, next };
+        let report = |received, next| ProbeReport { received, next, ..ProbeReport::default() };
         loss_estimator.update(7, report(0, 0), now);
         (10..30).for_each(|number| loss_estimator.exclude_probe(number + 1000, number));
         (10..20).for_each(|number| loss_estimator.record_reply(number + 1000));

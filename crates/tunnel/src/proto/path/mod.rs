@@ -4,6 +4,7 @@ pub(crate) mod candidate;
 pub(crate) mod liveness;
 pub(crate) mod loss;
 pub(crate) mod mtu;
+pub(crate) mod ports;
 pub(crate) mod probes;
 pub(crate) mod selection;
 
@@ -19,7 +20,7 @@ use crate::header::{Header, PacketType};
 use crate::proto::path::selection::{ActivePath, Choice, ProbeReason};
 use crate::proto::peer_state::PeerState;
 use crate::proto::{Machine, Output, Path};
-use crate::session::peer::Endpoint;
+use crate::session::peer::{Endpoint, PathFeatures};
 use probes::ProbeReport;
 
 /// Keepalive interval for idle eager peers. Some NATs expire mappings after 20 s.
@@ -45,6 +46,7 @@ impl Machine {
         let in_use = state.in_use(now);
         let need = state.need(in_use);
         let round = state.candidates.plan(need, in_use, now);
+        self.probe_ports(id, now);
         self.reconsider(id, now);
         match (need, round) {
             (ProbeReason::Direct, Some(_)) => self.send_hole_punch(id, true, now),
@@ -84,7 +86,17 @@ impl Machine {
         let Some(id) = self.sessions.get(&index).map(|session| session.peer.id) else { return };
         let Some(state) = self.peers.get_mut(&id) else { return };
         state.loss_estimator.record_reply(token);
-        let Some(candidate) = state.candidates.handle_probe_reply(token, now) else { return };
+        let Some(candidate) = state.candidates.handle_probe_reply(token, now) else {
+            if let Some((seen, main)) = report.and_then(|report| report.seen).zip(state.untranslated_address()) {
+                state.ports.handle_reply(token, seen, main, now);
+                if state.features() != state.published_features {
+                    self.reopen(id, now);
+                    self.reschedule(id);
+                }
+            }
+            return;
+        };
+        state.supports_ecn = report.is_some_and(|report| report.ecn);
         let (endpoint, is_direct) = (candidate.endpoint, candidate.is_direct());
         let is_in_use = state.endpoint.is_some_and(|in_use| in_use.is_same_path(&endpoint));
         if is_in_use {
@@ -98,6 +110,9 @@ impl Machine {
             let is_about_it = is_in_use && state.candidates.has_answered_since_taken(endpoint);
             if is_about_it && state.current.as_ref().is_some_and(|session| session.local_index == index) {
                 state.loss_estimator.update(index, report, now);
+            }
+            if is_in_use {
+                state.seen_on_path = report.seen;
             }
             if let Some(seen) = report.seen.filter(|_| is_direct) {
                 self.record_reflexive_address(id, seen, now);
@@ -155,6 +170,9 @@ impl Machine {
         } else if state.mtu_changed() {
             // The loss so far was caused by the MTU.
             state.loss_estimator.reset();
+            state.ports.reset();
+            self.reopen(id, now);
+        } else if state.features() != state.published_features {
             self.reopen(id, now);
         }
     }
@@ -176,6 +194,7 @@ impl Machine {
         state.answered = Some(now);
         state.liveness.revive();
         state.loss_estimator.reset();
+        state.ports.reset();
         state.reason.clone_from(&reason);
         let via = state.candidates.get(endpoint).map(|candidate| candidate.via.clone()).unwrap_or_default();
         if self.path_changes.len() >= MAX_PATH_CHANGES {
@@ -191,17 +210,32 @@ impl Machine {
         self.path_changes.drain(..).collect()
     }
 
-    /// Publishes the current session and path to the outbound thread.
+    /// Publishes the current session and path to the workers.
     pub(crate) fn reopen(&mut self, id: PeerId, now: Instant) {
         let Some(state) = self.peers.get_mut(&id) else { return };
         if let (Some(session), Some(endpoint)) = (state.current.clone(), state.endpoint) {
             let mtu = state.publish_mtu(now);
-            self.outputs.push_back(Output::Open { path: Arc::new(Path { session, endpoint, mtu }) });
+            state.published_features = state.features();
+            let path = Arc::new(Path::new(session, endpoint, mtu, state.published_features));
+            self.outputs.push_back(Output::Open { path });
         }
     }
 }
 
 impl PeerState {
+    /// Relays do not carry congestion marks onward, so relayed paths use RFC 6040's compatibility mode.
+    fn features(&self) -> PathFeatures {
+        let is_direct = self.endpoint.is_some_and(|endpoint| endpoint.label.is_none());
+        PathFeatures { ecn: self.supports_ecn && is_direct, lane_ports: self.ports.valid_lanes() }
+    }
+
+    /// This node's address on the active path, unless the path is relayed or the node is behind NAT.
+    fn untranslated_address(&self) -> Option<SocketAddr> {
+        let endpoint = self.endpoint.filter(|endpoint| endpoint.label.is_none())?;
+        let local = endpoint.source.or_else(|| self.heard?.0.source)?;
+        self.seen_on_path.filter(|seen| seen.ip() == local)
+    }
+
     /// Whether the peer was recently probed as a prospective relay hop.
     pub(crate) fn is_tried(&self, now: Instant) -> bool {
         self.tried_at.is_some_and(|at| now.saturating_duration_since(at) < MIN_HOP_PROBE_INTERVAL)

@@ -4,7 +4,10 @@ use std::collections::VecDeque;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use crate::header::PacketType;
+use crate::header::{Header, PacketType};
+use crate::lane::FLAG_LANE_PORT;
+use crate::session::Session;
+use crate::session::peer::Endpoint;
 
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
@@ -12,6 +15,8 @@ const REPLY: u8 = 2;
 const EXTENDED: u8 = 1;
 /// Marks an extended request on an inactive path.
 const EXTENDED_TRIAL: u8 = 3;
+/// Offset of the byte that marks a request from a lane's source port. Older versions take it for padding.
+const LANE_PORT_AT: usize = 10;
 /// Length of a request or basic reply.
 const BASIC_LEN: usize = 16;
 /// Length of an extended reply.
@@ -40,6 +45,25 @@ pub(crate) struct ProbeRequest {
     pub(crate) all: bool,
     /// The probe is not on the sender's active path.
     pub(crate) is_trial: bool,
+    /// The probe comes from a port that only sends.
+    from_lane_port: bool,
+}
+
+impl ProbeRequest {
+    /// The encrypted reply to a request that came from `from`, and its destination.
+    pub(crate) fn reply(self, session: &Session, from: Endpoint) -> Option<(Endpoint, Vec<u8>)> {
+        let to = if self.from_lane_port { session.peer.path.load().as_ref()?.endpoint } else { from };
+        let (received, next) = session.progress();
+        let report = ProbeReport { seen: from.label.is_none().then_some(from.address), received, next, ecn: true };
+        Some((to, session.seal_to_vec(PacketType::Probe, &encode_reply(self.token, self.all.then_some(report)))?))
+    }
+}
+
+/// Encodes a request for a lane's source port, padded to `length`.
+pub(crate) fn port_request(token: u64, length: usize) -> Vec<u8> {
+    let mut bytes = request(token, length, true);
+    bytes[LANE_PORT_AT] = 1;
+    bytes
 }
 
 /// Encodes a request, padded to `length`.
@@ -54,12 +78,14 @@ pub(crate) fn request(token: u64, length: usize, is_trial: bool) -> Vec<u8> {
 pub(crate) fn read_request(plaintext: &[u8]) -> Option<ProbeRequest> {
     let (token, mark, rest) = read(REQUEST, plaintext)?;
     let all = matches!(mark, EXTENDED | EXTENDED_TRIAL);
-    (all || rest.is_empty()).then_some(ProbeRequest { token, all, is_trial: mark == EXTENDED_TRIAL })
+    let from_lane_port = plaintext.get(LANE_PORT_AT) == Some(&1);
+    (all || rest.is_empty()).then_some(ProbeRequest { token, all, is_trial: mark == EXTENDED_TRIAL, from_lane_port })
 }
 
 /// Whether this packet arrived on its sender's active path.
-pub(crate) fn is_on_active_path(kind: PacketType, plaintext: &[u8]) -> bool {
-    match kind {
+pub(crate) fn is_on_active_path(header: Header, plaintext: &[u8]) -> bool {
+    match header.kind {
+        PacketType::Data => header.flags & FLAG_LANE_PORT == 0,
         PacketType::Probe => read_request(plaintext).is_some_and(|request| !request.is_trial),
         // Circuit signalling uses direct paths regardless of the active one.
         PacketType::Word => false,
@@ -76,12 +102,14 @@ pub(crate) struct ProbeReport {
     pub(crate) received: u64,
     /// The highest counter received, plus one.
     pub(crate) next: u64,
+    /// The peer copies congestion marks to inner packets.
+    pub(crate) ecn: bool,
 }
 
 /// Encodes a reply.
-pub(crate) fn encode_reply(token: u64, report: Option<ProbeReport>) -> Vec<u8> {
+fn encode_reply(token: u64, report: Option<ProbeReport>) -> Vec<u8> {
     let mut bytes = [&[REPLY][..], &token.to_be_bytes(), &[report.map_or(0, |_| EXTENDED)]].concat();
-    if let Some(ProbeReport { seen, received, next }) = report {
+    if let Some(ProbeReport { seen, received, next, ecn }) = report {
         let (address, port) = seen.map_or((Ipv6Addr::UNSPECIFIED, 0), |seen| match seen {
             SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), v4.port()),
             SocketAddr::V6(v6) => (*v6.ip(), v6.port()),
@@ -89,6 +117,7 @@ pub(crate) fn encode_reply(token: u64, report: Option<ProbeReport>) -> Vec<u8> {
         bytes.extend(address.octets());
         bytes.extend(port.to_be_bytes());
         bytes.extend([received, next].iter().flat_map(|number| number.to_be_bytes()));
+        bytes.push(ecn.into());
     }
     bytes.resize(if report.is_some() { EXTENDED_LEN } else { BASIC_LEN }, 0);
     bytes
@@ -109,7 +138,7 @@ fn read_report(plaintext: &[u8]) -> Option<ProbeReport> {
     let address = Ipv6Addr::from(*plaintext.get(10..)?.first_chunk::<16>()?);
     let port = u16::from_be_bytes(*plaintext.get(26..)?.first_chunk()?);
     let seen = (port > 0).then(|| SocketAddr::new(address.to_canonical(), port));
-    Some(ProbeReport { seen, received: number(28)?, next: number(36)? })
+    Some(ProbeReport { seen, received: number(28)?, next: number(36)?, ecn: plaintext.get(44)? & 1 != 0 })
 }
 
 /// Parses the token and marker, and returns the bytes beyond the minimum length.
@@ -270,10 +299,13 @@ mod tests {
     #[test]
     fn probes_round_trip() {
         assert_eq!(request(0x0102, 0, false), [1, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(read_request(&request(7, 1400, true)), Some(ProbeRequest { token: 7, all: true, is_trial: true }));
+        assert_eq!(
+            read_request(&request(7, 1400, true)),
+            Some(ProbeRequest { token: 7, all: true, is_trial: true, from_lane_port: false })
+        );
         assert_eq!(read_reply(&encode_reply(7, None)), Some((7, None)));
         for seen in ["192.0.2.1:9", "[2001:db8::1]:6783"].map(|text| text.parse().ok()).into_iter().chain([None]) {
-            let report = ProbeReport { seen, received: 3, next: 1 << 40 };
+            let report = ProbeReport { seen, received: 3, next: 1 << 40, ecn: seen.is_some() };
             assert_eq!(read_reply(&encode_reply(7, Some(report))), Some((7, Some(report))));
         }
         assert_eq!(read_reply(&request(7, 0, false)), None);
@@ -283,7 +315,10 @@ mod tests {
     #[test]
     fn supports_legacy_probe_format() {
         let earlier = [1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
-        assert_eq!(read_request(&earlier), Some(ProbeRequest { token: 7, all: false, is_trial: false }));
+        assert_eq!(
+            read_request(&earlier),
+            Some(ProbeRequest { token: 7, all: false, is_trial: false, from_lane_port: false })
+        );
         assert_eq!(encode_reply(7, None), [2, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(request(7, 0, false).len(), earlier.len());
     }

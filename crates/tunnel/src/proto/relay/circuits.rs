@@ -324,6 +324,16 @@ impl Machine {
         labels.into_iter().for_each(|label| self.end_circuit(id, label));
     }
 
+    /// Removes all circuits whose first hop is `relay`.
+    pub(crate) fn end_circuits_through(&mut self, relay: PeerId) {
+        let through = self.circuits_by_relay.range((relay, Label(0))..=(relay, Label(u64::MAX)));
+        let ended: Vec<_> = through.filter_map(|(_, label)| Some((*self.circuits.get(label)?, *label))).collect();
+        for (id, label) in ended {
+            self.end_circuit(id, label);
+            self.reschedule(id);
+        }
+    }
+
     /// Moves the circuits through `relay` to its new path and signals them again.
     pub(crate) fn handle_relay_move(&mut self, relay: PeerId, hop: Endpoint, now: Instant) {
         let mut moved = Vec::new();

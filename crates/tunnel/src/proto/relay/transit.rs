@@ -108,10 +108,6 @@ impl Transit {
         (circuit.requester == id).then(|| (circuit.next, circuit.onward, here.announce()))
     }
 
-    fn over(&self, now: Instant) -> impl Iterator<Item = Label> {
-        self.circuits.iter().filter(move |(_, circuit)| circuit.until <= now).map(|(label, _)| *label)
-    }
-
     /// Whether the quotas allow this neighbour another circuit.
     fn has_capacity(&self, requester: PeerId) -> bool {
         let circuits = self.circuits.values().filter(|circuit| circuit.requester == requester).count();
@@ -402,9 +398,28 @@ impl Machine {
         if self.transit.deadline().is_none_or(|at| at > now) {
             return;
         }
-        let over: Vec<Label> = self.transit.over(now).collect();
+        self.end_transit(|circuit| circuit.until <= now, |end| end.until <= now);
+        let is_empty = self.transit.circuits.is_empty() && self.transit.ends.is_empty();
+        self.transit.sweep_at = (!is_empty).then(|| now + SWEEP_INTERVAL);
+    }
+
+    /// Removes other nodes' circuits that have `id` as an adjacent hop, or that end here and were opened by it.
+    pub(crate) fn end_transit_of(&mut self, id: PeerId) {
+        self.end_transit(
+            |circuit| circuit.requester == id || circuit.next == id,
+            |end| end.requester == id || end.origin == id,
+        );
+    }
+
+    fn end_transit(
+        &mut self,
+        transit: impl Fn(&TransitCircuit) -> bool,
+        terminated: impl Fn(&TerminatedCircuit) -> bool,
+    ) {
+        let over = self.transit.circuits.iter().filter(|(_, circuit)| transit(circuit));
+        let over: Vec<Label> = over.map(|(label, _)| *label).collect();
         over.into_iter().for_each(|label| self.remove_transit(label));
-        let ended = self.transit.ends.extract_if(.., |_, end| end.until <= now);
+        let ended = self.transit.ends.extract_if(.., |_, end| terminated(end));
         for (label, end) in ended.collect::<Vec<_>>() {
             self.update_label(label);
             let state = self.peers.get_mut(&end.origin);
@@ -414,8 +429,6 @@ impl Machine {
                 .into_iter()
                 .for_each(|state| state.candidates.move_label(label, None));
         }
-        let is_empty = self.transit.circuits.is_empty() && self.transit.ends.is_empty();
-        self.transit.sweep_at = (!is_empty).then(|| now + SWEEP_INTERVAL);
         self.transit.split_rate_limit(self.config.relaying.limit);
     }
 

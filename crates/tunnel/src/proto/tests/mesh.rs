@@ -359,6 +359,7 @@ impl Network for Mesh {
                     let peer = path.session.peer.clone();
                     peer.open_path(path, |_, _| {});
                 }
+                Output::ProbePort { .. } => unreachable!("no source ports are configured"),
                 Output::Close { peer } => drop(peer.close_path()),
                 Output::SeekRelays { peer } => self.offers.push((node, peer)),
             }

@@ -237,3 +237,16 @@ fn reason_reports_disabled_relay() {
     mesh.nodes[2].machine.config.relaying.limit = limit;
     assert!(mesh.time_to_connect(0, 1, SECOND * 30).is_some(), "{:?}", mesh.path(0, 1));
 }
+
+#[test]
+fn removing_a_peer_removes_the_labels_that_go_through_it() {
+    let mut mesh = Mesh::new(3, &[Some(Nat::Symmetric), Some(Nat::Symmetric), None]);
+    mesh.introduce(true);
+    mesh.exchange_traffic(0, 1, SECOND * 3);
+    for (node, removed) in [(0, 2), (1, 2), (2, 0)] {
+        let (removed, machine) = (mesh.id(removed), &mut mesh.nodes[node].machine);
+        assert!(!machine.table().labels.is_empty());
+        machine.update_peers(Vec::new(), &[removed], mesh.now);
+        assert!(machine.table().labels.is_empty(), "node {node}");
+    }
+}

@@ -426,3 +426,16 @@ fn cluster_secret_is_limited_to_its_members() {
         }
     }
 }
+
+#[test]
+fn idle_peer_that_dies_is_not_reported_as_sending() {
+    let mut pair = Pair::introduced(7, Faults::default());
+    pair.establish();
+    pair.run_ms(30_000);
+    // Its last packet is much more recent than its last probe reply.
+    pair.shared(0).record_received(pair.nodes[0].machine.milliseconds(pair.now));
+    pair.faults.loss = 100;
+    pair.send(0);
+    pair.run_ms(2100);
+    assert_eq!(pair.nodes[0].machine.paths(pair.now)[0].reason, "no packets received for 2 s");
+}

@@ -12,7 +12,6 @@ use crate::decoders::randomness;
 use crate::drops::Drop;
 use crate::header::{HEADER_LEN, Header, PacketType, SEALED_OVERHEAD};
 use crate::proto::handshake::filter::{HandshakeFilter, Verdict};
-use crate::proto::path::probes::ProbeRequest;
 use crate::proto::*;
 
 pub(crate) fn address(node: usize) -> SocketAddr {
@@ -51,7 +50,7 @@ impl Node {
         Self { machine, filter, identity, incarnation, drops: BTreeMap::new(), delivered: Vec::new() }
     }
 
-    /// Mirrors the inbound thread. Returns the immediate reply, if any.
+    /// Mirrors a worker. Returns the immediate reply, if any.
     pub(crate) fn receive(
         &mut self,
         datagram: &mut [u8],
@@ -72,25 +71,21 @@ impl Node {
         }
         let session = machine.sessions.get(&header.index).cloned().ok_or(Drop::UnknownSession)?;
         let (length, newest) = session.open(header, datagram)?;
-        let newest = newest && is_on_active_path(header.kind, &datagram[HEADER_LEN..HEADER_LEN + length]);
+        let newest = newest && is_on_active_path(header, &datagram[HEADER_LEN..HEADER_LEN + length]);
         session.peer.record_received(machine.milliseconds(now));
         if session.confirm() {
             machine.handle_confirmed(header.index, from, now);
         } else if newest && session.peer.origin.swap(from.fingerprint(), Relaxed) != from.fingerprint() {
             machine.handle_move(header.index, from, now);
         }
-        let (received, next) = session.decryptor().progress();
         let plaintext = &datagram[HEADER_LEN..HEADER_LEN + length];
         match header.kind {
             PacketType::KeyExchange => machine.handle_key_exchange(header.index, plaintext, now)?,
             PacketType::Word => machine.handle_control(header.index, plaintext, from, now)?,
             PacketType::Data => delivered.extend(plaintext.try_into().ok().map(u64::from_be_bytes)),
             _ => {
-                if let Some(ProbeRequest { token, all, .. }) = read_request(plaintext) {
-                    let report =
-                        ProbeReport { seen: Some(from.address).filter(|_| from.label.is_none()), received, next };
-                    let reply = encode_reply(token, all.then_some(report));
-                    return Ok(Some((from, session.seal_to_vec(PacketType::Probe, &reply).unwrap())));
+                if let Some(request) = read_request(plaintext) {
+                    return Ok(request.reply(&session, from));
                 }
                 let (token, report) = read_reply(plaintext).ok_or(Drop::Malformed)?;
                 machine.handle_probe_reply(header.index, token, report, now);
@@ -341,7 +336,7 @@ impl Network for Pair {
                     peer.open_path(path, |_, _| {});
                 }
                 Output::Close { peer } => drop(peer.close_path()),
-                Output::SeekRelays { .. } => {}
+                Output::SeekRelays { .. } | Output::ProbePort { .. } => {}
             }
         }
     }
