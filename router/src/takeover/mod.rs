@@ -15,7 +15,7 @@
 //!
 //! After any earlier failure, the successor exits with the reason and the predecessor resumes. If the predecessor dies,
 //! the successor starts as after a crash, with what it has received. It binds the port again, which proves that the
-//! predecessor is dead. The successor uses no key before step 5, so no nonce is reused.
+//! predecessor is dead. The successor uses inherited session keys only after the commit, so no nonce is reused.
 //!
 //! The successor has a higher incarnation and new control links, so peers see a restart. Kernel objects, pods and
 //! sessions are unaffected.

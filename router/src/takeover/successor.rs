@@ -58,7 +58,7 @@ pub struct Taken {
     pub socket: Option<UdpSocket>,
     /// The predecessor's other state.
     pub estate: HandoverState,
-    /// Its sessions.
+    /// Its peers, and their sessions if it committed.
     pub sessions: Handover,
 }
 
@@ -98,7 +98,7 @@ impl Predecessor {
             Ok((other, _)) => return Err(unexpected(&other).into()),
             Err(error) => return Err(error.into()),
         };
-        let sessions = match channel.receive_sessions(REPLY_TIMEOUT) {
+        let mut sessions = match channel.receive_sessions(REPLY_TIMEOUT) {
             Err(HandoverError::Gone) => return Ok(None),
             received => received?,
         };
@@ -107,6 +107,10 @@ impl Predecessor {
         // The next read detects a closed connection.
         let _ = channel.send_message(&Step::Acknowledged, &[]);
         let socket = channel.receive_outcome(REPLY_TIMEOUT)?.then_some(socket);
+        if socket.is_none() {
+            // The lost message may have been a refusal, after which the predecessor used any number of nonces.
+            sessions.discard_sessions();
+        }
         Ok(Some(Taken { tun, socket, estate, sessions }))
     }
 }
@@ -140,4 +144,45 @@ fn listeners(api: OwnedFd, metrics: OwnedFd) -> io::Result<(UnixListener, TcpLis
 
 fn unexpected(answer: &Answer) -> HandoverError {
     HandoverError::Nonsense(format!("unexpected {answer:?}").chars().take(80).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixStream;
+    use std::time::Instant;
+
+    use meshwork_tunnel::decoders::TestNode;
+    use meshwork_wire::frame;
+
+    use super::*;
+
+    #[test]
+    fn session_keys_are_inherited_only_after_the_commit() {
+        let with_keys = TestNode::with_session().handover();
+        let mut without_keys = Handover::from_bytes(&with_keys).unwrap();
+        without_keys.discard_sessions();
+        assert_ne!(*without_keys.to_bytes(), with_keys);
+        for (commits, expected) in [(true, &with_keys), (false, &*without_keys.to_bytes())] {
+            let (predecessor, successor) = UnixStream::pair().unwrap();
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            let send = |message: &[u8]| {
+                meshwork_sys::handover::send(
+                    &predecessor,
+                    message,
+                    &[socket.as_fd(); 2],
+                    Instant::now() + REPLY_TIMEOUT,
+                )
+                .unwrap();
+            };
+            send(&frame::encode(&Answer::HandoverState(HandoverState::default())));
+            send(&with_keys);
+            if commits {
+                send(&frame::encode(&Answer::Commit));
+            }
+            drop(predecessor);
+            let taken = Predecessor(HandoverChannel::over(successor).unwrap()).take().unwrap().unwrap();
+            assert_eq!((taken.socket.is_some(), &*taken.sessions.to_bytes()), (commits, expected));
+        }
+    }
 }
