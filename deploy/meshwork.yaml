@@ -226,7 +226,7 @@ spec:
           failureThreshold: 6
         resources:
           requests:
-            cpu: 50m
+            cpu: 250m
             memory: 64Mi
         volumeMounts:
         - { name: state, mountPath: /var/lib/meshwork }

@@ -53,6 +53,6 @@ metrics:
 
 # Requests are sized for 10,000 Services in DNS. There are no memory limits, because exceeding one would kill the daemon.
 resources:
-  daemon: { requests: { cpu: 50m, memory: 64Mi } }
+  daemon: { requests: { cpu: 250m, memory: 64Mi } }
   cluster: { requests: { cpu: 10m, memory: 16Mi } }
   policy: { requests: { cpu: 10m, memory: 32Mi } }

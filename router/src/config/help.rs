@@ -5,6 +5,7 @@ pub(super) const ABOUT: &str = "Run the Meshwork node daemon: peering, encrypted
 pub(super) const NODE: &str = "Node";
 pub(super) const PEERING: &str = "Peering";
 pub(super) const ENCRYPTION: &str = "Encryption";
+pub(super) const DATAPATH: &str = "Encrypted datapath";
 pub(super) const IPAM: &str = "IP address management";
 pub(super) const DNS: &str = "DNS";
 pub(super) const MONITORING: &str = "Logging and metrics";

@@ -32,6 +32,9 @@ pub struct Settings {
     /// Settings for IPAM recovery.
     #[command(flatten)]
     pub recovery: RecoverySettings,
+    /// Settings of the encrypted datapath.
+    #[command(flatten)]
+    pub datapath: super::DatapathSettings,
 }
 
 /// How the overlay meets the host's firewall and other networks.

@@ -2,6 +2,7 @@
 //!
 //! [`flags`] declares the settings. Invalid or contradictory values are rejected here, before the host is modified.
 
+mod datapath;
 mod defaults;
 mod dns;
 mod flags;
@@ -21,6 +22,7 @@ use meshwork_api::policy::PolicyWait;
 use meshwork_ipam::Pools;
 use meshwork_wire::record::Encryption;
 
+pub use datapath::{DatapathSettings, Dscp, PortSpreading};
 pub use defaults::*;
 pub use dns::is_for_dns;
 pub use flags::{Flags, meaningless_variables};

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use meshwork_sys::handover::MAX_DESCRIPTORS;
 use meshwork_sys::netlink::Netlink;
 use meshwork_sys::tun::{Tun, TunOptions};
 use meshwork_sys::udp::UdpSocket;
-use meshwork_tunnel::Handover;
+use meshwork_tunnel::{Handover, MAX_WORKERS};
 
 use super::{StartError, port};
 use crate::config::Config;
@@ -13,7 +14,8 @@ use crate::datapath::kernel::{TUN_NAME, underlay};
 use crate::takeover::{HandoverState, Predecessor, Taken};
 
 /// Additional TUN queues. A flood affects only the flows that share its queue.
-const MORE_QUEUES: usize = 7;
+const MORE_QUEUES: usize = MAX_WORKERS - 1;
+const _: () = assert!(MAX_WORKERS < MAX_DESCRIPTORS, "a takeover passes the queues and the socket in one message");
 
 /// The source of the device and the socket.
 pub(super) enum Carrier {

@@ -33,7 +33,7 @@ use meshwork_sys::netlink::Netlink;
 use meshwork_sys::nft;
 use meshwork_sys::process::raise_open_file_limit;
 use meshwork_sys::tun::{Tun, TunOptions};
-use meshwork_tunnel::{MulticastConfig, RelayConfig, SeekRelays, Tunnel, TunnelConfig};
+use meshwork_tunnel::{DatapathOptions, MulticastConfig, RelayConfig, SeekRelays, Tunnel, TunnelConfig};
 use meshwork_wire::record::Ranges;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
@@ -79,7 +79,7 @@ pub fn main(flags: Flags) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError`] names the cause and the remedy.
-pub fn main_with(Settings { flags, log_format, host, pods, recovery }: Settings) -> Result<(), StartError> {
+pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }: Settings) -> Result<(), StartError> {
     host.validate()?;
     let is_idle = flags.idle;
     let mut config = flags.resolve(&host_name())?;
@@ -110,7 +110,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery }: Settings)
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &pods, &recovery), log))
+    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -169,7 +169,7 @@ struct Ports {
 
 async fn run(
     config: Config,
-    settings: (&HostSettings, &PodSettings, &RecoverySettings),
+    settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
     log: LogFilter,
 ) -> Result<(), StartError> {
     let Opened { host, mut ports, signals } = open(&config).await?;
@@ -209,7 +209,8 @@ async fn run(
     let streams = StreamSlots::default();
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let servers = Servers::start(ports.api, ports.metrics, services, listener_state);
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu = parts.mtu, "meshd started");
+    let (mtu, workers) = (parts.mtu, parts.tunnel.workers());
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();
     let stop = stop_requested(signals.terminate, signals.interrupt);
     let ended = node::run_with(parts, &settings.0.node_encryption, requests, link_events, address_events, stop).await;
@@ -235,7 +236,7 @@ async fn run(
 /// Creates the TUN device and starts all threads and sockets, the datapath first.
 async fn assemble(
     config: Arc<Config>,
-    (settings, pods, recovery): (&HostSettings, &PodSettings, &RecoverySettings),
+    (settings, pods, recovery, datapath): (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
     host: Host,
     carrier: Carrier,
     (seek, groups): (SeekRelays, Option<MulticastConfig>),
@@ -267,7 +268,7 @@ async fn assemble(
     let perimeter = Perimeter::new(settings, config.state_dir.join("forwarding"));
     let Carried { tun, socket, estate, sessions } = carrier.carry(&mut netlink, &config).await?;
     let sink = Box::new(QueueSink(Arc::clone(&control_queue)));
-    let tunnel = Tunnel::start_after(sessions, tunnel, tun, Arc::clone(&socket), sink)?;
+    let tunnel = Tunnel::start_with(datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;
     tunnel.set_mirrors(&ProbeAddresses::of(config.range4, config.range6).map(|probe| (probe.pod, probe.mirror)));
     let (reset_key, listen) = (reset_key(&identity), socket.local_address());
     let control = ControlEndpoint::start(
