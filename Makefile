@@ -169,6 +169,7 @@ BENCH ?=
 bench: build
 	$(BIN)/meshlab baselines --cache .cache
 	$(ROOT) $(BIN)/meshlab bench --cache .cache $(if $(BENCH),$(BENCH),--results docs/development/results/RESULTS.md)
+	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-load --results docs/development/results/LOAD.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
 
 # Compares the cost of each packet processing step with the recorded baseline.

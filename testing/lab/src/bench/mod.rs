@@ -10,4 +10,4 @@ pub mod scale;
 mod tunnels;
 
 pub use crate::compat::bench::*;
-pub use tunnels::{Plan, Workload, obtain, run};
+pub use tunnels::{Plan, Workload, load, obtain, run};

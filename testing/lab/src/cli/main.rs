@@ -232,6 +232,8 @@ enum Command {
         #[arg(long, value_name = "LAB", default_value = "bench")]
         name: String,
     },
+    /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
+    BenchLoad(bench::load::Options),
     /// Install the baseline tunnels for `bench` as the current user.
     #[command(visible_alias = "baselines")]
     Rivals {
@@ -346,6 +348,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
             let (rounds, results) = (rounds.into(), results.as_deref());
             done(bench::run(&bench::Plan { name: &name, rounds, parts: &parts, cache: &cache, results }))
         }
+        Command::BenchLoad(options) => done(bench::load::run(&options)),
         // The caller handles these.
         Command::KeepRoom | Command::Wire { .. } | Command::Rivals { .. } => Ok(ExitCode::FAILURE),
     }

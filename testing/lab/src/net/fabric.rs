@@ -66,6 +66,19 @@ impl Fabric {
         Ok(())
     }
 
+    /// Delivers packets to a host as a physical network does: one by one, to be merged again by its GRO. Otherwise veth
+    /// passes GSO batches whole.
+    ///
+    /// # Errors
+    /// If `ip` or `ethtool` fails.
+    pub fn set_segmented(&self, host: HostNumber, inside: &Namespace, is_segmented: bool) -> Result<()> {
+        let (segments, tso, gro) = if is_segmented { ("1", "off", "on") } else { ("65535", "on", "off") };
+        self.namespace.exec(["ip", "link", "set", &host.to_string(), "gso_max_segs", segments])?;
+        // veth skips GRO for packets from a peer with TSO.
+        self.namespace.exec(["ethtool", "-K", &host.to_string(), "tso", tso])?;
+        inside.exec(["ethtool", "-K", HOST_LINK, "gro", gro]).map(drop)
+    }
+
     /// Drops all traffic between two hosts until [`Self::heal`].
     ///
     /// # Errors

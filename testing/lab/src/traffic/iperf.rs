@@ -97,6 +97,11 @@ impl Iperf {
         streamed(from, &format!("-P {streams} -c {to} -t {seconds}"))
     }
 
+    /// Like [`Self::send_streams`] with CUBIC, which fills queues, after one second that is not counted.
+    pub(crate) fn saturate(from: &Namespace, to: IpAddr, streams: u32, seconds: u32) -> Result<Throughput> {
+        streamed(from, &format!("-C cubic -O 1 -P {streams} -c {to} -t {seconds}"))
+    }
+
     /// Sends one rate-limited TCP stream, in short writes that do not fill any queue.
     ///
     /// # Errors

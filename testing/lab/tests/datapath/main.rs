@@ -22,3 +22,4 @@ mod services;
 mod underlay;
 mod vxlan;
 mod vxlan_spoofing;
+mod workers;

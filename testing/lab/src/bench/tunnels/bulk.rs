@@ -59,7 +59,7 @@ pub(super) fn datagram_rate(
     })
 }
 
-fn socket(namespace: &Namespace) -> Result<UdpSocket> {
+pub(super) fn socket(namespace: &Namespace) -> Result<UdpSocket> {
     let bound = namespace.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0).into()))?;
     bound.map_err(|error| Error::Unproven(error.to_string()))
 }

@@ -42,7 +42,7 @@ impl Endpoints<'_> {
         // Warm up: the first packets may trigger path setup.
         Ping::to(self.address).count(10).run(self.from)?;
         match workload {
-            Workload::Ping => self.round_trips(),
+            Workload::Ping => self.round_trips(PINGS, [Metric::MedianRoundTrip, Metric::TailRoundTrip]),
             Workload::Tcp => self.tcp(1, TCP_SECONDS, Metric::Tcp),
             Workload::Streams => self.tcp(STREAMS, TCP_SECONDS, Metric::Streams),
             Workload::Udp => self.packets(),
@@ -65,16 +65,16 @@ impl Endpoints<'_> {
         self.tcp(1, TCP_SECONDS, measure)
     }
 
-    fn round_trips(&self) -> Result<Samples> {
-        let times = Ping::to(self.address).count(PINGS).every(PING_EVERY).round_trips(self.from)?;
+    pub(super) fn round_trips(&self, count: u32, [median, tail]: [Metric; 2]) -> Result<Samples> {
+        let times = Ping::to(self.address).count(count).every(PING_EVERY).round_trips(self.from)?;
         let at = |percent| {
             let silent = || Error::Unproven(format!("no ping reply from {} in {}", self.address, self.from.name()));
             percentile(times.clone(), percent).ok_or_else(silent)
         };
-        Ok(vec![(Metric::MedianRoundTrip, at(50)?), (Metric::TailRoundTrip, at(99)?)])
+        Ok(vec![(median, at(50)?), (tail, at(99)?)])
     }
 
-    fn tcp(&self, streams: u32, seconds: u32, measure: Metric) -> Result<Samples> {
+    pub(super) fn tcp(&self, streams: u32, seconds: u32, measure: Metric) -> Result<Samples> {
         let _server = Iperf::serve(self.to, &self.log)?;
         let before = busy_seconds()?;
         let measured = Iperf::send_streams(self.from, self.address, streams, seconds)?;

@@ -9,6 +9,7 @@ mod baselines;
 mod bulk;
 mod datapath;
 mod flood;
+pub mod load;
 mod measure;
 mod plot;
 mod report;
@@ -83,7 +84,8 @@ pub fn run(plan: &Plan<'_>) -> Result<()> {
     let background_load = measure::background_load()?;
     let lab = lab(plan.name)?;
     let pods = Pods::attach(&lab)?;
-    let mut testbed = Testbed { lab: &lab, pods, baselines: Baselines::set_up(&lab, plan.cache)? };
+    let mut testbed =
+        Testbed { lab: &lab, pods, baselines: Baselines::set_up(&lab, plan.cache, &Datapath::BASELINES)? };
     let mut rounds = Vec::new();
     for number in 1..=plan.rounds {
         say!("round {number} of {}", plan.rounds);

@@ -26,7 +26,7 @@ pub(super) struct Report<'a> {
 }
 
 /// A result and its target.
-struct Target {
+pub(super) struct Target {
     what: &'static str,
     figure: Option<f64>,
     target: f64,
@@ -98,8 +98,7 @@ impl Report<'_> {
 
     fn targets(&self) -> Vec<Target> {
         let against = |measure| self.ratio(measure, Datapath::Meshwork, Datapath::WireguardGo);
-        let floor = |what, figure, target| Target { what, figure, target, ceiling: false };
-        let ceiling = |what, figure, target| Target { what, figure, target, ceiling: true };
+        let (floor, ceiling) = (Target::at_least, Target::at_most);
         let own = |round: &Round, measure| round.get(Datapath::Meshwork, measure);
         let streams = median(self.rounds, |round| Some(own(round, Metric::Streams)? / own(round, Metric::Tcp)?));
         let packets = |measure| {
@@ -112,7 +111,7 @@ impl Report<'_> {
         let flooded =
             median(self.rounds, |round| Some(own(round, Metric::Flooded)? / own(round, Metric::FloodedElsewhere)?));
         vec![
-            floor("encrypted TCP, x wireguard-go", against(Metric::Tcp), 2.5),
+            floor("encrypted TCP, x wireguard-go", against(Metric::Tcp), 3.0),
             floor("encrypted TCP, four streams, x one stream", streams, 1.0),
             ceiling("encrypted TCP, CPU s/GB", self.median_of(Datapath::Meshwork, Metric::TcpCpu), 1.5),
             floor("small packets, x best baseline", packets(Metric::Packets), 2.0),
@@ -210,10 +209,23 @@ const METHOD: &str = "\
     10^9 bytes of one TCP stream.\n";
 
 impl Target {
-    fn row(&self) -> [String; 4] {
+    pub(super) const fn at_least(what: &'static str, figure: Option<f64>, target: f64) -> Self {
+        Self { what, figure, target, ceiling: false }
+    }
+
+    pub(super) const fn at_most(what: &'static str, figure: Option<f64>, target: f64) -> Self {
+        Self { what, figure, target, ceiling: true }
+    }
+
+    pub(super) fn row(&self) -> [String; 4] {
         let met = self.figure.map(|figure| if self.ceiling { figure <= self.target } else { figure >= self.target });
         let bound = format!("at {} {}", if self.ceiling { "most" } else { "least" }, self.target);
-        [self.what.into(), shown(self.figure, 2), bound, met.map_or(NOTHING, verdict).into()]
+        [
+            self.what.into(),
+            shown(self.figure, if self.target < 0.1 { 3 } else { 2 }),
+            bound,
+            met.map_or(NOTHING, verdict).into(),
+        ]
     }
 }
 
@@ -221,7 +233,7 @@ fn verdict(holds: bool) -> &'static str {
     if holds { "met" } else { "missed" }
 }
 
-fn shown(value: Option<f64>, digits: usize) -> String {
+pub(super) fn shown(value: Option<f64>, digits: usize) -> String {
     value.map_or_else(|| NOTHING.into(), |value| format!("{value:.digits$}"))
 }
 
@@ -252,7 +264,7 @@ mod tests {
     fn a_target_is_met_missed_or_not_measured() {
         let text = rendered(&[]);
         let line = |what: &str| text.lines().find(|line| line.contains(what)).unwrap().to_owned();
-        assert!(line("encrypted TCP, x wireguard-go").ends_with("| at least 2.5  | missed  |"), "{text}");
+        assert!(line("encrypted TCP, x wireguard-go").ends_with("| at least 3    | missed  |"), "{text}");
         assert!(line("median RTT").contains("| 0.90   | at most 1"), "{text}");
         assert!(line("median RTT").ends_with("| met     |"), "{text}");
         assert!(line("small packets, x").ends_with("| –       |"), "{text}");

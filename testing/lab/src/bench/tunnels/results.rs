@@ -49,6 +49,16 @@ pub(super) enum Metric {
     Reordered,
     Flooded,
     FloodedElsewhere,
+    Segmented,
+    ManyStreams,
+    LoadedRoundTrip,
+    LoadedTailRoundTrip,
+    Transactions,
+    FlowLimited,
+    FanOut,
+    /// With this many workers.
+    Sending(u8),
+    Receiving(u8),
 }
 
 impl Metric {
@@ -57,8 +67,9 @@ impl Metric {
             Self::TcpCpu => "CPU s/GB",
             Self::Packets => "kpps unpaced",
             Self::Paced => "kpps windowed",
-            Self::MedianRoundTrip => "µs p50",
-            Self::TailRoundTrip => "µs p99",
+            Self::Transactions => "thousand/s",
+            Self::MedianRoundTrip | Self::LoadedRoundTrip => "µs p50",
+            Self::TailRoundTrip | Self::LoadedTailRoundTrip => "µs p99",
             _ => "Gbit/s",
         }
     }

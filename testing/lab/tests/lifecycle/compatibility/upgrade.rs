@@ -45,8 +45,12 @@ impl Installations {
 
     /// Makes the host's next daemon the current build.
     fn upgrade(&self, host: u16) {
+        self.install(host, Binaries::find().unwrap().meshd);
+    }
+
+    fn install(&self, host: u16, daemon: PathBuf) {
         fs::remove_file(self.link(host)).unwrap();
-        symlink(Binaries::find().unwrap().meshd, self.link(host)).unwrap();
+        symlink(daemon, self.link(host)).unwrap();
     }
 }
 
@@ -135,10 +139,12 @@ fn rolling_takeover(name: &str, flags: &[&str], path: PathKind) {
         switching::wait_for(lab.host(2), lab.host(1), &pods[0], path)
     };
     wait_for_path().unwrap();
-    for number in [1, 2] {
+    let current = Binaries::find().unwrap().meshd;
+    // The last step is a rollback.
+    for (number, daemon) in [(1, current.clone()), (2, current), (1, released("meshd"))] {
         let host = lab.host(number);
         let before = stored_state(host).unwrap();
-        installations.upgrade(number);
+        installations.install(number, daemon);
         let take_over = || {
             host.take_over()?;
             lab.wait_until_ready(DEADLINE)?;
@@ -147,9 +153,9 @@ fn rolling_takeover(name: &str, flags: &[&str], path: PathKind) {
         let with_return_traffic = || flow_while((&pods[1], &pods[0]), RATE, take_over);
         let (udp, tcp, (udp_back, tcp_back, ())) = flow_while((&pods[0], &pods[1]), RATE, with_return_traffic).unwrap();
         for flow in [&udp, &tcp, &udp_back, &tcp_back] {
-            assert!(flow.sent > 0 && (flow.lost, flow.doubled) == (0, 0), "upgrade of h{number}: {flow:?}");
+            assert!(flow.sent > 0 && (flow.lost, flow.doubled) == (0, 0), "takeover on h{number}: {flow:?}");
         }
-        figure(format!("upgrade of h{number} on a {path:?} path: 0 of {} datagrams lost", udp.sent + udp_back.sent));
+        figure(format!("takeover on h{number} on a {path:?} path: 0 of {} datagrams lost", udp.sent + udp_back.sent));
         wait_until("the state before the upgrade", || stored_state(host), |after| *after == before);
         assert_working(&lab, &pods);
     }

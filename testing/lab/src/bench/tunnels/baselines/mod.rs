@@ -35,6 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Baselines<'a> {
     lab: &'a Lab,
+    wanted: &'a [Datapath],
     pods: [Namespace; 2],
     wireguard: Option<[WireGuard; 2]>,
     missing: Vec<(Datapath, String)>,
@@ -45,13 +46,22 @@ pub(super) struct Baselines<'a> {
 }
 
 impl<'a> Baselines<'a> {
-    pub(super) fn set_up(lab: &'a Lab, cache: &Path) -> Result<Self> {
+    /// Connects the first two hosts by the kernel's datapaths and the `wanted` tunnels.
+    pub(super) fn set_up(lab: &'a Lab, cache: &Path, wanted: &'a [Datapath]) -> Result<Self> {
         let hosts = [lab.host(1), lab.host(2)];
         let pods = [plain_pod(hosts[0], hosts[1])?, plain_pod(hosts[1], hosts[0])?];
         kernel::join_by_vxlan(hosts[0], hosts[1])?;
         kernel::join_by_vxlan(hosts[1], hosts[0])?;
-        let mut baselines =
-            Self { lab, pods, wireguard: None, missing: Vec::new(), _boringtun: None, _nebula: None, _tinc: None };
+        let mut baselines = Self {
+            lab,
+            wanted,
+            pods,
+            wireguard: None,
+            missing: Vec::new(),
+            _boringtun: None,
+            _nebula: None,
+            _tinc: None,
+        };
         baselines.restore()?;
         baselines.wireguard = baselines.joined(Datapath::WireguardGo, cache, |folder| {
             join_by_wireguard(folder.join(wireguard::PACKAGE.program), wireguard::KIND, Datapath::WireguardGo, hosts)
@@ -128,7 +138,7 @@ impl<'a> Baselines<'a> {
         cache: &Path,
         join: impl FnOnce(&Path) -> Result<T>,
     ) -> Result<Option<T>> {
-        let Some(package) = package(datapath) else { return Ok(None) };
+        let Some(package) = package(datapath).filter(|_| self.wanted.contains(&datapath)) else { return Ok(None) };
         let joined = package.obtain(cache).and_then(|folder| {
             say!("connecting h1 and h2 with {}", datapath.shown());
             let joined = join(&folder)?;
