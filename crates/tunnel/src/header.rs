@@ -64,7 +64,7 @@
 //!   10  1 if from a lane's source port                 address and port), or zeroes
 //!   11  zero padding, at least 5 bytes             28  packets received
 //!                                                  36  highest counter received, plus one
-//!                                                  44  bit 0: ECN marks are propagated
+//!                                                  44  bit 0: lanes and ECN are supported
 //!                                                  45  zeroes, up to 48
 //! ```
 //!

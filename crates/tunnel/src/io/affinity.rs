@@ -36,6 +36,14 @@ impl FlowAffinity {
         }
     }
 
+    /// Records the lane of an inbound packet, unless its flow is known.
+    pub(crate) fn suggest(&self, packet: &[u8], lane: Lane) {
+        let flow = self.flow(packet);
+        if self.queue(flow).is_none() {
+            self.record(flow, lane);
+        }
+    }
+
     /// The TUN queue on which a flow was last read.
     pub(crate) fn queue(&self, flow: u32) -> Option<usize> {
         let value = self.slots[flow as usize % SLOTS].load(Relaxed);

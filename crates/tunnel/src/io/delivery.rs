@@ -30,7 +30,7 @@ pub(crate) struct HostWriter<'a> {
 
 impl<'a> HostWriter<'a> {
     pub(crate) fn new(shared: &'a Shared) -> Self {
-        Self { shared, backlog: FlowQueue::default(), last_queue: None }
+        Self { shared, backlog: FlowQueue::new(Instant::now()), last_queue: None }
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
@@ -56,6 +56,9 @@ impl<'a> HostWriter<'a> {
 
     /// Writes this round's share of the backlog. Returns the TUN queue on which to expect a reply.
     pub(crate) fn finish_round(&mut self) -> Option<usize> {
+        if self.shared.is_stopping() {
+            self.backlog.expect_takeover(Instant::now());
+        }
         let dropped = self.backlog.finish_round(Instant::now(), |lane, bytes| {
             let (header, packet) = bytes.split_at(VNET_HEADER_LEN);
             match write_to_host(self.shared, lane, &[IoSlice::new(header), IoSlice::new(packet)]) {

@@ -2,14 +2,14 @@
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 
 use meshwork_sys::tun::{VNET_HEADER_LEN, VnetHeader};
 use meshwork_sys::udp::{Envelope, MAX_SEND_BYTES};
 
 use crate::drops::Drop;
 use crate::header::{PacketType, SEALED_OVERHEAD};
-use crate::io::shared::{Event, Shared};
+use crate::io::shared::{Event, Shared, lock};
 use crate::io::sockets::LaneSockets;
 use crate::lane::{FLAG_LANE_PORT, Lane};
 use crate::packet;
@@ -48,6 +48,8 @@ fn wait(shared: &Shared, encryptor: &mut Encryptor<'_>, peer: &Arc<Peer>, read: 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Outer {
     lane: Lane,
+    /// The lane whose socket sends. It differs from `lane` for fragments.
+    sender: Lane,
     from_lane_port: bool,
     traffic_class: u8,
 }
@@ -63,6 +65,8 @@ pub(crate) struct Encryptor<'a> {
     /// Inner bytes in the batch.
     bytes: usize,
     path: Option<Arc<Path>>,
+    /// One of [`Shared::send_locks`], which only workers take.
+    send_lock: Option<MutexGuard<'a, ()>>,
     /// Flags and positions in `out` of single packets. They are encrypted together, so that workers touch the session's
     /// counter once per batch.
     deferred: Vec<(u8, Range<usize>)>,
@@ -80,6 +84,7 @@ impl<'a> Encryptor<'a> {
             outer: Outer::default(),
             bytes: 0,
             path: None,
+            send_lock: None,
             deferred: Vec::new(),
             deferred_plaintext: Vec::new(),
         }
@@ -98,8 +103,12 @@ impl<'a> Encryptor<'a> {
     /// Encrypts one read (header and packet) for `path`.
     pub(crate) fn push(&mut self, path: &Arc<Path>, read: &mut [u8]) {
         if !self.path.as_ref().is_some_and(|current| Arc::ptr_eq(current, path)) {
-            self.flush();
+            self.pause();
             self.path = Some(path.clone());
+            if !path.features.lanes && self.sockets.is_some() {
+                let locks = &self.shared.send_locks;
+                self.send_lock = Some(lock(&locks[path.session.local_index as usize % locks.len()]));
+            }
         }
         if self.seal_all(path, read).is_none() {
             self.shared.drops.add(Drop::Malformed, 1);
@@ -141,7 +150,7 @@ impl<'a> Encryptor<'a> {
         let ecn = if path.features.ecn && !needs_fragments { ECN_MASK } else { 0 };
         let dscp = if self.shared.options.copy_dscp { !ECN_MASK } else { 0 };
         let from_lane_port = path.features.lane_ports & lane.bit() != 0;
-        Outer { lane, from_lane_port, traffic_class: traffic_class(packet) & (ecn | dscp) }
+        Outer { lane, sender: self.lane, from_lane_port, traffic_class: traffic_class(packet) & (ecn | dscp) }
     }
 
     const fn data_flags(&self, flags: u8) -> u8 {
@@ -226,7 +235,14 @@ impl<'a> Encryptor<'a> {
     /// Flushes and releases cached references before the thread idles.
     pub(crate) fn pause(&mut self) {
         self.flush();
-        self.path = None;
+        (self.path, self.send_lock) = (None, None);
+    }
+
+    /// Flushes if a send lock is held, and releases it.
+    pub(crate) fn release_lock(&mut self) {
+        if self.send_lock.is_some() {
+            self.pause();
+        }
     }
 
     /// Sends the current batch.
@@ -243,11 +259,11 @@ impl<'a> Encryptor<'a> {
 
     /// Never blocks, because that would stall both directions of every flow on this worker.
     fn send(&self, path: &Path, sealed: &[u8], segment_size: usize) -> io::Result<()> {
-        let Outer { lane, from_lane_port, traffic_class } = self.outer;
+        let Outer { lane, sender, from_lane_port, traffic_class } = self.outer;
         let mut envelope = Envelope::new(path.endpoint.address, path.endpoint.source);
         (envelope.traffic_class, envelope.hop_limit) = (traffic_class, lane.hop_limit());
         let socket =
-            if from_lane_port { self.shared.source_port(lane) } else { self.sockets.and_then(|all| all.get(lane)) };
+            if from_lane_port { self.shared.source_port(lane) } else { self.sockets.and_then(|all| all.get(sender)) };
         socket.unwrap_or(&self.shared.socket).try_send(envelope, &[IoSlice::new(sealed)], segment_size)
     }
 }

@@ -299,7 +299,13 @@ impl Receiver<'_> {
                     false => self.add_fragment(table, current, header, packet),
                 }
             }
-            _ => take_packet(table, current, header, plaintext),
+            _ => {
+                // The writer knows only the socket's lane, which differs behind a relay and during a takeover.
+                if Lane::of(header) != self.lane {
+                    self.shared.affinity.suggest(plaintext, Lane::of(header));
+                }
+                take_packet(table, current, header, plaintext)
+            }
         }
     }
 

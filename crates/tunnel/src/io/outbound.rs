@@ -36,7 +36,7 @@ pub(crate) struct Outbound<'a> {
 impl<'a> Outbound<'a> {
     pub(crate) fn new(shared: &'a Shared, sockets: &'a LaneSockets) -> Self {
         let sender = Sender { shared, encryptor: Encryptor::with_sockets(shared, sockets), cached: None };
-        Self { sender, backlog: FlowQueue::default(), buffer: vec![0; MAX_READ + PADDED_TO] }
+        Self { sender, backlog: FlowQueue::new(Instant::now()), buffer: vec![0; MAX_READ + PADDED_TO] }
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
@@ -65,8 +65,21 @@ impl<'a> Outbound<'a> {
         Ok(())
     }
 
+    /// Reads one round from a TUN queue and sends all of it.
+    pub(crate) fn flush_queue(&mut self, queue: usize) -> io::Result<()> {
+        self.read(queue, false)?;
+        self.finish_round();
+        while self.has_backlog() {
+            self.finish_round();
+        }
+        Ok(())
+    }
+
     /// Sends this round's share of the backlog and the last batch.
     pub(crate) fn finish_round(&mut self) {
+        if self.sender.shared.is_stopping() {
+            self.backlog.expect_takeover(Instant::now());
+        }
         let dropped = self.backlog.finish_round(Instant::now(), |lane, read| self.sender.forward(lane, read));
         self.sender.shared.drops.add(Drop::Congestion, dropped);
         self.sender.pause();
@@ -100,6 +113,8 @@ impl Sender<'_> {
             |cached: &RouteCache| cached.destination == destination && Arc::ptr_eq(&cached.routes, &table.routes);
         if !self.cached.as_ref().is_some_and(known) {
             if is_multicast_or_broadcast(destination) {
+                // The multicast forwarder takes locks of its own.
+                self.encryptor.release_lock();
                 return self.forward_multicast(&table, read);
             }
             if mirror::reflect(self.shared, source, destination, read) {
@@ -108,7 +123,11 @@ impl Sender<'_> {
             let Some(peer) = table.routes.owner(destination) else {
                 return self.shared.drops.add(Drop::NoRoute, 1);
             };
-            self.cached = Some(RouteCache { routes: table.routes.clone(), destination, peer: peer.clone() });
+            // All workers share this reference count.
+            let routes =
+                self.cached.take().map(|cached| cached.routes).filter(|routes| Arc::ptr_eq(routes, &table.routes));
+            let routes = routes.unwrap_or_else(|| table.routes.clone());
+            self.cached = Some(RouteCache { routes, destination, peer: peer.clone() });
         }
         if let Some(RouteCache { peer, .. }) = &self.cached {
             forward_to_peer(self.shared, &mut self.encryptor, peer, read);

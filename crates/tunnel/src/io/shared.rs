@@ -75,6 +75,9 @@ pub(crate) struct Shared {
     /// This and `fragments` are locked by the thread that reads the main socket.
     pub(crate) control: Mutex<Option<Box<dyn ControlSink>>>,
     pub(crate) fragments: Mutex<Reassembler>,
+    /// Serialise the workers that send to a peer without lanes, by session index. Its one replay window would reject the
+    /// batch of a worker that is preempted between encrypting and sending.
+    pub(crate) send_locks: [Mutex<()>; 32],
     pub(crate) drops: Drops,
     pub(crate) wake: Wake,
     pub(crate) driver: Driver,
@@ -163,7 +166,7 @@ impl Shared {
         let relay = to.label.map(|label| RelayHeader::first(label).to_bytes());
         let relay = relay.as_ref().map_or(&[][..], |header| header);
         let slices = [IoSlice::new(relay), IoSlice::new(datagram)];
-        self.socket.send_segments(to.address, to.source, &slices, relay.len() + datagram.len())
+        self.socket.try_send_segments(to.address, to.source, &slices, relay.len() + datagram.len())
     }
 
     fn perform(&self, output: Output) {

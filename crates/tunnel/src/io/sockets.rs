@@ -9,6 +9,7 @@ use std::{io, thread};
 use meshwork_sys::udp::{Steering, UdpSocket};
 
 use crate::io::inbound::Inbound;
+use crate::io::outbound::Outbound;
 use crate::io::shared::Shared;
 use crate::lane::{Lane, MAX_WORKERS, STEERING};
 
@@ -25,8 +26,14 @@ impl LaneSockets {
         let sockets = shared.socket.open_group(MAX_WORKERS)?;
         sockets.iter().try_for_each(UdpSocket::report_traffic_class)?;
         shared.socket.steer(STEERING)?;
+        thread::sleep(STEERING_GRACE);
+        let sockets = Self(sockets);
+        // Learns the queues of the flows that have packets waiting, before a write can move them.
+        let mut outbound = Outbound::new(shared, &sockets);
+        (0..shared.tun.queues()).try_for_each(|queue| outbound.flush_queue(queue))?;
+        drop(outbound);
         Inbound::new(shared).drain(Lane::MAIN, &shared.socket)?;
-        Ok(Self(sockets))
+        Ok(sockets)
     }
 
     /// Steers new packets to the main socket and delivers the earlier ones. No worker may be running.

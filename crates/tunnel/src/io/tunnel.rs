@@ -109,6 +109,7 @@ impl Tunnel {
             affinity: FlowAffinity::new(fastrand::u64(..)),
             control: Mutex::default(),
             fragments: Mutex::default(),
+            send_locks: Default::default(),
             drops: Default::default(),
             wake: Wake::new()?,
             driver: Driver::new(machine),

@@ -79,6 +79,7 @@ pub(crate) fn run(shared: &Shared, lanes: &LaneSockets, number: usize) -> io::Re
             (true, false) => return Ok(()),
             (true, true) => 0,
             (false, true) => {
+                poller.was_idle = false;
                 // On a saturated CPU, the receivers of sparse flows would otherwise wait for a whole time slice.
                 thread::yield_now();
                 poller.set.poll()?

@@ -155,7 +155,7 @@ pub(super) struct PeerState {
     pub(super) answered: Option<Instant>,
     /// The peer supports fragments and extended probe replies.
     pub(super) supports_extensions: bool,
-    pub(super) supports_ecn: bool,
+    pub(super) supports_lanes: bool,
     pub(super) ports: PortValidator,
     /// Our address as the peer sees it on the active path.
     pub(super) seen_on_path: Option<SocketAddr>,
@@ -205,7 +205,7 @@ impl PeerState {
             last_hole_punch: None,
             answered: None,
             supports_extensions: false,
-            supports_ecn: false,
+            supports_lanes: false,
             ports: PortValidator::default(),
             seen_on_path: None,
             published_features: PathFeatures::default(),
@@ -267,7 +267,7 @@ impl PeerState {
 
     /// A new incarnation may run an older version.
     pub(super) fn reset_capabilities(&mut self) {
-        (self.supports_extensions, self.supports_ecn) = (false, false);
+        (self.supports_extensions, self.supports_lanes) = (false, false);
         self.ports.reset();
         self.candidates.reset_mtus();
     }

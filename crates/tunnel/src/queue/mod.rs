@@ -16,7 +16,7 @@ use meshwork_sys::tun::VNET_HEADER_LEN;
 
 use crate::lane::{LANES, Lane};
 use crate::packet::ecn;
-use codel::{Codel, TARGET};
+use codel::{Codel, INTERVAL, TARGET};
 
 const BUCKETS: usize = 1024;
 /// Bytes per flow and turn. Larger than an MTU, so that small packets are still sent in batches.
@@ -27,6 +27,8 @@ const ROUND_BYTES: usize = 224 << 10;
 const BURST_BYTES: usize = 4 * ROUND_BYTES;
 /// A burst that lasts longer is a standing queue.
 const MAX_BURST: Duration = Duration::from_millis(20);
+/// How long the backlog of a takeover is not taken for congestion.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(1);
 /// The size of a reusable buffer, which fits any packet with its header and padding.
 const BUFFER_BYTES: usize = 65 << 10;
 /// Packets from this size on are stored in reusable buffers.
@@ -79,10 +81,22 @@ pub(crate) struct FlowQueue {
     /// Since when every round has left packets in the kernel.
     behind_since: Option<Instant>,
     has_standing_queue: bool,
+    /// The last round, if it left a backlog.
+    backlogged_at: Option<Instant>,
+    no_signals_until: Option<Instant>,
     spare: Vec<Vec<u8>>,
 }
 
 impl FlowQueue {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { no_signals_until: Some(now + TAKEOVER_GRACE), ..Self::default() }
+    }
+
+    /// Suspends marks and drops.
+    pub(crate) fn expect_takeover(&mut self, now: Instant) {
+        self.no_signals_until = Some(now + TAKEOVER_GRACE);
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.new_flows.is_empty() && self.old_flows.is_empty()
     }
@@ -131,6 +145,10 @@ impl FlowQueue {
 
     /// Forwards packets for the rest of this round's budget. Returns the number dropped to signal congestion.
     pub(crate) fn finish_round(&mut self, now: Instant, mut forward: impl FnMut(Lane, &mut [u8])) -> u64 {
+        // A stalled worker is not a persistent queue.
+        if self.backlogged_at.is_some_and(|at| now >= at + INTERVAL / 2) {
+            self.no_signals_until = self.no_signals_until.max(Some(now + INTERVAL));
+        }
         let mut dropped = 0;
         while self.round.forwarded < ROUND_BYTES
             && let Some((Entry { mut bytes, lane, .. }, is_congested)) = self.dequeue(now)
@@ -152,6 +170,7 @@ impl FlowQueue {
         if self.is_empty() {
             self.spare.truncate(MAX_SPARE_BUFFERS);
         }
+        self.backlogged_at = (!self.is_empty()).then_some(now);
         dropped
     }
 
@@ -171,7 +190,8 @@ impl FlowQueue {
                 *memory -= entry.memory();
                 // A nearly full lane hides further delay in the kernel. One GSO packet is not a standing queue.
                 let is_late = now.saturating_duration_since(entry.queued_at) > TARGET || *memory > MAX_LANE_BYTES / 2;
-                return Some((entry, bucket.codel.should_signal(is_late && bucket.bytes > BUFFER_BYTES, now)));
+                let may_signal = bucket.bytes > BUFFER_BYTES && self.no_signals_until.is_none_or(|until| now >= until);
+                return Some((entry, bucket.codel.should_signal(is_late && may_signal, now)));
             } else if !is_new {
                 // An emptied new flow passes through the old list first, so that it cannot starve that list.
                 bucket.is_scheduled = false;

@@ -65,6 +65,7 @@ fn standing_delay_is_signalled_at_a_rising_rate() {
     assert_eq!(standing_queue(0, 10), [signals.clone(), Vec::new()]);
     assert_eq!(standing_queue(2, 10), [Vec::new(), signals]);
     assert!(standing_queue(0, 1).iter().all(Vec::is_empty));
+    assert!(standing_queue(0, 110).iter().all(Vec::is_empty), "stalls");
 }
 
 proptest! {

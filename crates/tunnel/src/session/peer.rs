@@ -66,6 +66,8 @@ pub(crate) struct Path {
 /// What probes have shown a path to support.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PathFeatures {
+    /// The peer has a replay window per lane.
+    pub(crate) lanes: bool,
     /// Congestion marks on outer headers reach the inner packets.
     pub(crate) ecn: bool,
     /// The lanes whose own source port reaches the peer.
@@ -180,6 +182,12 @@ impl Peer {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if !waiting.packets.is_empty() {
             send(&path, std::mem::take(&mut *waiting).packets);
+        }
+        if let Some(former) = self.path.load().as_ref()
+            && former.mtu == path.mtu
+            && Arc::ptr_eq(&former.session, &path.session)
+        {
+            path.fragmenting.fetch_or(former.fragmenting.load(Relaxed), Relaxed);
         }
         self.path.store(Some(path));
     }

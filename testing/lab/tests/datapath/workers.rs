@@ -59,6 +59,8 @@ impl Flows {
             Wake::new().unwrap().wait_readable(self.receiver.as_fd(), Some(timeout)).unwrap();
             (self.receiver.receive(&mut buffers).unwrap() > 0).then_some(())?;
             for (arrival, class) in buffers.arrivals_with_class() {
+                // Replies let the kernel move a flow to another TUN queue.
+                self.receiver.send_segments(arrival.from, None, &[IoSlice::new(&[0])], 1).unwrap();
                 let numbers =
                     arrival.bytes.chunks(DATAGRAM).map(|bytes| u32::from_be_bytes(*bytes.first_chunk().unwrap()));
                 for sequence in numbers.filter(|sequence| *sequence > earlier) {

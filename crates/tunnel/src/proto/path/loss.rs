@@ -8,6 +8,8 @@ use crate::proto::path::probes::ProbeReport;
 
 /// Minimum sample size, enough to distinguish 10% loss from 1%.
 const MIN_PACKETS: u64 = 50;
+/// From this sample size on, missing packets may be queued on lanes that the probe has overtaken.
+const BUSY_PACKETS: u64 = 1000;
 /// A larger gap is the counter jump of a takeover, not loss.
 const MAX_PACKETS: u64 = 1 << 19;
 /// Maximum excluded probes to track.
@@ -24,6 +26,8 @@ pub(crate) struct LossEstimator {
     /// The last two samples and the time of the latest.
     samples: [Option<f64>; 2],
     at: Option<Instant>,
+    /// The packets sent in the latest sample.
+    size: u64,
     /// Token and counter of MTU probes and probes on other paths, whose loss does not count.
     excluded: VecDeque<(u64, u64)>,
 }
@@ -52,7 +56,10 @@ impl LossEstimator {
         }
         if goes_on && sent < MAX_PACKETS {
             let lost = 1.0 - ((report.received - self.received) as f64 / sent as f64).min(1.0);
-            self.samples = [self.samples[1].filter(|_| self.is_fresh(now)), Some(lost)];
+            // A surplus shows that packets missing from the previous sample were only late.
+            let late = (report.received - self.received).saturating_sub(sent) as f64 / self.size.max(1) as f64;
+            let former = self.samples[1].filter(|_| self.is_fresh(now)).map(|lost| (lost - late).max(0.0));
+            (self.samples, self.size) = ([former, Some(lost)], sent);
             self.at = Some(now);
         }
         (self.session, self.received, self.next) = (session, report.received, report.next);
@@ -73,7 +80,8 @@ impl LossEstimator {
 
     /// Like [`Self::loss`], but requires two samples, so that one burst cannot cause a path change.
     pub(crate) fn confirmed_loss(&self, now: Instant) -> Option<f64> {
-        self.loss(now).filter(|_| self.samples[0].is_some())
+        let (loss, former) = self.loss(now).zip(self.samples[0])?;
+        Some(if self.size >= BUSY_PACKETS { loss.min(former) } else { loss })
     }
 
     fn is_fresh(&self, now: Instant) -> bool {
@@ -112,5 +120,16 @@ mod tests {
         (10..20).for_each(|number| loss_estimator.record_reply(number + 1000));
         loss_estimator.update(7, report(90, 100), now);
         assert_eq!(loss_estimator.loss(now), Some(0.0));
+    }
+
+    #[test]
+    fn backlog_on_other_lanes_is_not_loss() {
+        let (mut estimator, now) = (LossEstimator::default(), Instant::now());
+        let reports = [(0, 0), (1000, 1000), (1750, 2000), (3000, 3000), (3750, 4000), (4500, 5000)];
+        let confirmed = reports.map(|(received, next)| {
+            estimator.update(7, ProbeReport { received, next, ..ProbeReport::default() }, now);
+            estimator.confirmed_loss(now)
+        });
+        assert_eq!(confirmed, [None, None, Some(0.0), Some(0.0), Some(0.0), Some(0.25)]);
     }
 }

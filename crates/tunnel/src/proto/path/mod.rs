@@ -96,7 +96,7 @@ impl Machine {
             }
             return;
         };
-        state.supports_ecn = report.is_some_and(|report| report.ecn);
+        state.supports_lanes = report.is_some_and(|report| report.lanes);
         let (endpoint, is_direct) = (candidate.endpoint, candidate.is_direct());
         let is_in_use = state.endpoint.is_some_and(|in_use| in_use.is_same_path(&endpoint));
         if is_in_use {
@@ -226,7 +226,11 @@ impl PeerState {
     /// Relays do not carry congestion marks onward, so relayed paths use RFC 6040's compatibility mode.
     fn features(&self) -> PathFeatures {
         let is_direct = self.endpoint.is_some_and(|endpoint| endpoint.label.is_none());
-        PathFeatures { ecn: self.supports_ecn && is_direct, lane_ports: self.ports.valid_lanes() }
+        PathFeatures {
+            lanes: self.supports_lanes,
+            ecn: self.supports_lanes && is_direct,
+            lane_ports: self.ports.valid_lanes(),
+        }
     }
 
     /// This node's address on the active path, unless the path is relayed or the node is behind NAT.

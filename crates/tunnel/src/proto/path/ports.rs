@@ -1,7 +1,6 @@
 //! Validates the lanes' source ports on a direct path, so that flows can use several NIC queues and ECMP routes.
 //!
-//! A port is used only while probes from it arrive untranslated. The peer replies to the main port. Older versions reply
-//! to the probed port, which receives nothing, so they never validate one.
+//! A port is used only while probes from it arrive untranslated. The peer replies to the main port.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -117,7 +116,8 @@ impl Machine {
     pub(super) fn probe_ports(&mut self, id: PeerId, now: Instant) {
         let device_mtu = self.inner_mtu();
         let Some(state) = self.peers.get_mut(&id) else { return };
-        let (Some(session), Some(to), Some(_)) = (&state.current, state.endpoint, state.untranslated_address()) else {
+        let can_spread = state.supports_lanes && state.untranslated_address().is_some();
+        let (Some(session), Some(to), true) = (&state.current, state.endpoint, can_spread) else {
             return state.ports.reset();
         };
         let (mtu, sent_bytes) = (state.mtu().min(device_mtu), state.shared.traffic.sent_bytes.load(Relaxed));
