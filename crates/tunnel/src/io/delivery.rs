@@ -34,7 +34,7 @@ impl<'a> HostWriter<'a> {
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
-        !self.backlog.is_empty()
+        self.backlog.has_backlog()
     }
 
     /// See [`FlowQueue::wants`].

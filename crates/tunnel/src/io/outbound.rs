@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use meshwork_sys::tun::VNET_HEADER_LEN;
-use meshwork_sys::udp::MAX_SEGMENTS;
 
 use crate::drops::Drop;
 use crate::io::encryptor::{Encryptor, forward_to_peer, split};
@@ -23,8 +22,8 @@ use crate::table::{Routes, Table};
 
 /// A header and the largest IP packet.
 const MAX_READ: usize = VNET_HEADER_LEN + 65_535;
-/// Reads per queue and round. Full-sized packets reach the byte limit first.
-const MAX_READS: usize = 4 * MAX_SEGMENTS;
+/// A read counts as at least this many bytes, which bounds the duration of a round of small packets.
+const MIN_READ_COST: usize = 2048;
 
 /// Forwards packets from the host to peers.
 pub(crate) struct Outbound<'a> {
@@ -40,19 +39,16 @@ impl<'a> Outbound<'a> {
     }
 
     pub(crate) fn has_backlog(&self) -> bool {
-        !self.backlog.is_empty()
+        self.backlog.has_backlog()
     }
 
     /// Reads this round's packets from a TUN queue. After an idle period, the first packet is sent without
     /// checking for a second.
     pub(crate) fn read(&mut self, queue: usize, was_idle: bool) -> io::Result<()> {
         let (shared, lane, mut total) = (self.sender.shared, Lane::of_queue(queue), 0);
-        for _ in 0..if was_idle { 1 } else { MAX_READS } {
-            if !self.backlog.wants(lane, total) {
-                break;
-            }
+        while !(was_idle && total > 0) && self.backlog.wants(lane, total) {
             let Some(length) = shared.tun.read_from(queue, &mut self.buffer[..MAX_READ])? else { break };
-            total += length;
+            total += length.max(MIN_READ_COST);
             let read = self.buffer.get_mut(..length + PADDED_TO).unwrap_or_default();
             let flow = shared.affinity.flow(read.get(VNET_HEADER_LEN..length).unwrap_or_default());
             shared.affinity.record(flow, lane);

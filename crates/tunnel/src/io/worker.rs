@@ -35,9 +35,10 @@ impl Poller {
         let mut polls = if std::mem::take(&mut self.was_idle) { 0 } else { POLLS_BEFORE_SLEEP };
         let start = Instant::now();
         while polls > 0 || start.elapsed() < self.busy_poll {
-            match self.set.poll()? {
-                0 => thread::yield_now(),
-                ready => return Ok(ready),
+            // The caller has just found its sources empty. Running their producers first makes the next batch larger.
+            thread::yield_now();
+            if let ready @ 1.. = self.set.poll()? {
+                return Ok(ready);
             }
             polls = polls.saturating_sub(1);
         }
@@ -80,8 +81,6 @@ pub(crate) fn run(shared: &Shared, lanes: &LaneSockets, number: usize) -> io::Re
             (true, true) => 0,
             (false, true) => {
                 poller.was_idle = false;
-                // On a saturated CPU, the receivers of sparse flows would otherwise wait for a whole time slice.
-                thread::yield_now();
                 poller.set.poll()?
             }
             (false, false) => poller.wait()?,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The acceptable standing delay. It is below the RFC's 5 ms, because this queue is limited by a CPU, not a slow link.
-pub(super) const TARGET: Duration = Duration::from_millis(2);
+/// The acceptable standing delay.
+pub(super) const TARGET: Duration = Duration::from_millis(5);
 /// How long a burst may exceed the target: a worst-case round trip.
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 

@@ -97,7 +97,12 @@ impl FlowQueue {
         self.no_signals_until = Some(now + TAKEOVER_GRACE);
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether packets are waiting here, or the last round left some in the kernel.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.is_empty() || self.behind_since.is_some()
+    }
+
+    fn is_empty(&self) -> bool {
         self.new_flows.is_empty() && self.old_flows.is_empty()
     }
 

@@ -33,11 +33,15 @@ pub(crate) fn run(shared: &Shared) -> io::Result<()> {
     multicast.config.sockets.iter().try_for_each(|socket| poller.set.add(socket.as_fd(), 1))?;
     let mut capture = Capture { shared, multicast, encryptor: Encryptor::new(shared), budgets: BTreeMap::new() };
     while !shared.is_stopping() {
-        poller.wait()?;
+        let mut served = false;
         for socket in multicast.config.sockets.iter() {
             if socket.receive(&mut batch)? > 0 {
+                served = true;
                 capture.take(&mut batch);
             }
+        }
+        if !served {
+            poller.wait()?;
         }
     }
     Ok(())
