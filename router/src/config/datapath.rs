@@ -40,6 +40,7 @@ pub enum PortSpreading {
     #[default]
     Auto,
     /// Use only the listening port.
+    #[value(alias = "false")]
     Off,
 }
 
