@@ -22,7 +22,7 @@ use std::path::Path;
 use meshwork_api::model::PathKind;
 use meshwork_sys::udp::UdpSocket;
 
-use crate::bench::tunnels::baselines::Baselines;
+use crate::bench::tunnels::baselines::{Baselines, HOST_FLAGS};
 use crate::bench::tunnels::datapath::Datapath;
 use crate::bench::tunnels::flood::Flood;
 use crate::bench::tunnels::measure::Endpoints;
@@ -111,7 +111,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
 /// Builds the lab. IPv6-only hosts join through the IPv6 address of `h1`.
 fn lab(name: &str) -> Result<Lab> {
     let [.., last] = IPV6;
-    let mut builder = Lab::build(name)?.hosts(last);
+    let mut builder = Lab::build(name)?.hosts(last).flags(1, HOST_FLAGS).flags(2, HOST_FLAGS);
     for host in UNENCRYPTED {
         builder = builder.flags(host, &["--encryption", "off"]);
     }

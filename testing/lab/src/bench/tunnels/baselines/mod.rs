@@ -26,6 +26,8 @@ use crate::{complain, say};
 pub(super) use install::{obtain_all, package};
 use wireguard::{Kind, WireGuard};
 
+/// Flags for the baselines' hosts, where `meshd` would otherwise drop the plain pods' traffic.
+pub(super) const HOST_FLAGS: &[&str] = &["--host-forwarding", "allow"];
 /// Name of both ends of the plain pod's veth.
 const LINK: &str = "plain";
 /// The slowest baseline takes several seconds to connect.

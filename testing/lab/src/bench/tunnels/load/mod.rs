@@ -9,7 +9,7 @@ use std::thread;
 
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::bench::tunnels::baselines::Baselines;
+use crate::bench::tunnels::baselines::{Baselines, HOST_FLAGS};
 use crate::bench::tunnels::datapath::Datapath;
 use crate::bench::tunnels::measure::Endpoints;
 use crate::bench::tunnels::results::{Metric, Round, Samples, Shown};
@@ -75,7 +75,7 @@ pub fn run(options: &Options) -> Result<()> {
     interrupt::end_lab_on_signal(&LabName::new(&options.name)?)?;
     let is_wanted = |scenario: &&Scenario| options.only.is_empty() || options.only.contains(scenario);
     let hosts = if is_wanted(&&Scenario::FanOut) { 1 + RECEIVERS } else { 2 };
-    let lab = Lab::build(&options.name)?.hosts(hosts).up()?;
+    let lab = Lab::build(&options.name)?.hosts(hosts).flags(1, HOST_FLAGS).flags(2, HOST_FLAGS).up()?;
     let pods = lab.hosts().iter().map(|host| host.pod("mesh")).collect::<Result<_>>()?;
     let baselines = Baselines::set_up(&lab, &options.cache, &COMPARED)?;
     let testbed = Testbed { lab: &lab, pods, baselines, seconds: options.seconds };
