@@ -362,7 +362,10 @@ impl Receiver<'_> {
             let (to, datagram) = request.reply(session, from).ok_or(Drop::QueueFull)?;
             return self.shared.send(to, &datagram).map_err(|_| Drop::SendFailed);
         }
-        let (token, report) = read_reply(plaintext).ok_or(Drop::Malformed)?;
+        let (token, mut report) = read_reply(plaintext).ok_or(Drop::Malformed)?;
+        if let Some(report) = &mut report {
+            report.is_untranslated = report.seen.is_some_and(|seen| Some(seen.ip()) == from.source);
+        }
         self.shared.notify(Event::Answer { index: session.local_index, token, report, at: Instant::now() });
         Ok(())
     }

@@ -157,8 +157,8 @@ pub(super) struct PeerState {
     pub(super) supports_extensions: bool,
     pub(super) supports_lanes: bool,
     pub(super) ports: PortValidator,
-    /// Our address as the peer sees it on the active path.
-    pub(super) seen_on_path: Option<SocketAddr>,
+    /// Our address on the active path, unless the path is relayed or this node is behind NAT.
+    pub(super) untranslated_address: Option<SocketAddr>,
     pub(super) published_features: PathFeatures,
     in_use: bool,
     /// The sent byte count at the last full-sized liveness probe.
@@ -207,7 +207,7 @@ impl PeerState {
             supports_extensions: false,
             supports_lanes: false,
             ports: PortValidator::default(),
-            seen_on_path: None,
+            untranslated_address: None,
             published_features: PathFeatures::default(),
             in_use: false,
             sized_at: 0,

@@ -87,7 +87,7 @@ impl Machine {
         let Some(state) = self.peers.get_mut(&id) else { return };
         state.loss_estimator.record_reply(token);
         let Some(candidate) = state.candidates.handle_probe_reply(token, now) else {
-            if let Some((seen, main)) = report.and_then(|report| report.seen).zip(state.untranslated_address()) {
+            if let Some((seen, main)) = report.and_then(|report| report.seen).zip(state.untranslated_address) {
                 state.ports.handle_reply(token, seen, main, now);
                 if state.features() != state.published_features {
                     self.reopen(id, now);
@@ -112,7 +112,7 @@ impl Machine {
                 state.loss_estimator.update(index, report, now);
             }
             if is_in_use {
-                state.seen_on_path = report.seen;
+                state.untranslated_address = report.seen.filter(|_| is_direct && report.is_untranslated);
             }
             if let Some(seen) = report.seen.filter(|_| is_direct) {
                 self.record_reflexive_address(id, seen, now);
@@ -195,6 +195,7 @@ impl Machine {
         state.liveness.revive();
         state.loss_estimator.reset();
         state.ports.reset();
+        state.untranslated_address = None;
         state.reason.clone_from(&reason);
         let via = state.candidates.get(endpoint).map(|candidate| candidate.via.clone()).unwrap_or_default();
         if self.path_changes.len() >= MAX_PATH_CHANGES {
@@ -231,13 +232,6 @@ impl PeerState {
             ecn: self.supports_lanes && is_direct,
             lane_ports: self.ports.valid_lanes(),
         }
-    }
-
-    /// This node's address on the active path, unless the path is relayed or the node is behind NAT.
-    fn untranslated_address(&self) -> Option<SocketAddr> {
-        let endpoint = self.endpoint.filter(|endpoint| endpoint.label.is_none())?;
-        let local = endpoint.source.or_else(|| self.heard?.0.source)?;
-        self.seen_on_path.filter(|seen| seen.ip() == local)
     }
 
     /// Whether the peer was recently probed as a prospective relay hop.

@@ -116,7 +116,7 @@ impl Machine {
     pub(super) fn probe_ports(&mut self, id: PeerId, now: Instant) {
         let device_mtu = self.inner_mtu();
         let Some(state) = self.peers.get_mut(&id) else { return };
-        let can_spread = state.supports_lanes && state.untranslated_address().is_some();
+        let can_spread = state.supports_lanes && state.untranslated_address.is_some();
         let (Some(session), Some(to), true) = (&state.current, state.endpoint, can_spread) else {
             return state.ports.reset();
         };

@@ -54,7 +54,13 @@ impl ProbeRequest {
     pub(crate) fn reply(self, session: &Session, from: Endpoint) -> Option<(Endpoint, Vec<u8>)> {
         let to = if self.from_lane_port { session.peer.path.load().as_ref()?.endpoint } else { from };
         let (received, next) = session.progress();
-        let report = ProbeReport { seen: from.label.is_none().then_some(from.address), received, next, lanes: true };
+        let report = ProbeReport {
+            seen: from.label.is_none().then_some(from.address),
+            received,
+            next,
+            lanes: true,
+            is_untranslated: false,
+        };
         Some((to, session.seal_to_vec(PacketType::Probe, &encode_reply(self.token, self.all.then_some(report)))?))
     }
 }
@@ -104,12 +110,14 @@ pub(crate) struct ProbeReport {
     pub(crate) next: u64,
     /// The peer supports lanes, and copies congestion marks to inner packets.
     pub(crate) lanes: bool,
+    /// Not on the wire: the reply arrived at the IP address in `seen`, so this node is not behind NAT.
+    pub(crate) is_untranslated: bool,
 }
 
 /// Encodes a reply.
 fn encode_reply(token: u64, report: Option<ProbeReport>) -> Vec<u8> {
     let mut bytes = [&[REPLY][..], &token.to_be_bytes(), &[report.map_or(0, |_| EXTENDED)]].concat();
-    if let Some(ProbeReport { seen, received, next, lanes }) = report {
+    if let Some(ProbeReport { seen, received, next, lanes, .. }) = report {
         let (address, port) = seen.map_or((Ipv6Addr::UNSPECIFIED, 0), |seen| match seen {
             SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), v4.port()),
             SocketAddr::V6(v6) => (*v6.ip(), v6.port()),
@@ -138,7 +146,13 @@ fn read_report(plaintext: &[u8]) -> Option<ProbeReport> {
     let address = Ipv6Addr::from(*plaintext.get(10..)?.first_chunk::<16>()?);
     let port = u16::from_be_bytes(*plaintext.get(26..)?.first_chunk()?);
     let seen = (port > 0).then(|| SocketAddr::new(address.to_canonical(), port));
-    Some(ProbeReport { seen, received: number(28)?, next: number(36)?, lanes: plaintext.get(44)? & 1 != 0 })
+    Some(ProbeReport {
+        seen,
+        received: number(28)?,
+        next: number(36)?,
+        lanes: plaintext.get(44)? & 1 != 0,
+        is_untranslated: false,
+    })
 }
 
 /// Parses the token and marker, and returns the bytes beyond the minimum length.
@@ -305,7 +319,8 @@ mod tests {
         );
         assert_eq!(read_reply(&encode_reply(7, None)), Some((7, None)));
         for seen in ["192.0.2.1:9", "[2001:db8::1]:6783"].map(|text| text.parse().ok()).into_iter().chain([None]) {
-            let report = ProbeReport { seen, received: 3, next: 1 << 40, lanes: seen.is_some() };
+            let report =
+                ProbeReport { seen, received: 3, next: 1 << 40, lanes: seen.is_some(), is_untranslated: false };
             assert_eq!(read_reply(&encode_reply(7, Some(report))), Some((7, Some(report))));
         }
         assert_eq!(read_reply(&request(7, 0, false)), None);
