@@ -16,7 +16,7 @@ use crate::bench::tunnels::results::{Metric, Round, Samples, Shown};
 use crate::error::Result;
 use crate::host::pod::Pod;
 use crate::lab::Lab;
-use crate::net::topology::LabName;
+use crate::net::topology::{HostNumber, LabName};
 use crate::traffic::ping::Ping;
 use crate::{interrupt, say};
 
@@ -75,7 +75,13 @@ pub fn run(options: &Options) -> Result<()> {
     interrupt::end_lab_on_signal(&LabName::new(&options.name)?)?;
     let is_wanted = |scenario: &&Scenario| options.only.is_empty() || options.only.contains(scenario);
     let hosts = if is_wanted(&&Scenario::FanOut) { 1 + RECEIVERS } else { 2 };
-    let lab = Lab::build(&options.name)?.hosts(hosts).flags(1, HOST_FLAGS).flags(2, HOST_FLAGS).up()?;
+    let mut builder = Lab::build(&options.name)?.hosts(hosts);
+    for host in (1..=2).filter_map(HostNumber::new) {
+        // With more addresses, the mesh would escape a lossy underlay through a baseline's tunnel.
+        let listen = format!("{}:{}", host.address4(), super::PORT);
+        builder = builder.flags(host.get(), &[HOST_FLAGS, &["--listen", &listen]].concat());
+    }
+    let lab = builder.up()?;
     let pods = lab.hosts().iter().map(|host| host.pod("mesh")).collect::<Result<_>>()?;
     let baselines = Baselines::set_up(&lab, &options.cache, &COMPARED)?;
     let testbed = Testbed { lab: &lab, pods, baselines, seconds: options.seconds };
