@@ -4,18 +4,13 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Store, StoreId};
+use crate::record::impl_store;
 
 /// One entry per origin. By publishing it, a node also declares that it accepts the host addresses of its cluster's other
 /// nodes as sources, and returns replies through the overlay.
 pub struct Hosts;
 
-impl Store for Hosts {
-    const ID: StoreId = StoreId(16);
-    const NAME: &'static str = "hosts";
-    type Key = ();
-    type Value = HostRecord;
-}
+impl_store!(Hosts, id: 16, name: "hosts", key: (), value: HostRecord);
 
 /// A node's addresses outside the overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
