@@ -196,7 +196,13 @@ impl Shared {
     /// clients cannot hold the slots.
     fn admission_timeout(&self) -> Duration {
         let crowded = self.in_admission.load(Ordering::Relaxed) >= RETRY_ABOVE;
-        if crowded { ADMISSION_TIMEOUT } else { HANDSHAKE_TIMEOUT }
+        if crowded { self.proof_timeout() } else { HANDSHAKE_TIMEOUT }
+    }
+
+    /// The timeout for authentication. A node that is short of CPU causes the delay itself, and a timeout would only make
+    /// it repeat the handshake.
+    fn proof_timeout(&self) -> Duration {
+        if self.is_overloaded.load(Ordering::Relaxed) { HANDSHAKE_TIMEOUT } else { ADMISSION_TIMEOUT }
     }
 
     fn callers(&self) -> MutexGuard<'_, RejectionLog> {
@@ -260,7 +266,7 @@ async fn admit(incoming: Incoming, shared: Arc<Shared>) {
     let proof = async {
         let connection = incoming.await?;
         let proof = link::authenticate_inbound(connection, &shared.local);
-        timeout(ADMISSION_TIMEOUT, proof).await.unwrap_or(Err(LinkError::Slow))
+        timeout(shared.proof_timeout(), proof).await.unwrap_or(Err(LinkError::Slow))
     };
     let proof = timeout(shared.admission_timeout(), proof).await.unwrap_or(Err(LinkError::Slow));
     shared.in_admission.fetch_sub(1, Ordering::Relaxed);
