@@ -127,7 +127,7 @@ struct Nodes {
 
 impl Nodes {
     async fn uid(&self, name: &str) -> Result<String, ClusterError> {
-        let node = self.api.get(name).await.map_err(ClusterError::request("get this host's Node"))?;
+        let node = self.api.get_metadata(name).await.map_err(ClusterError::request("get this host's Node"))?;
         Ok(node.metadata.uid.unwrap_or_default())
     }
 
