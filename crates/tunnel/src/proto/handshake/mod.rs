@@ -49,17 +49,16 @@ impl Machine {
             return Err(Drop::Stale);
         }
         state.last_seen = received.sequence;
-        // Simultaneous open: the lower ID's initiation wins. If ours went to a different address it may never arrive,
-        // so answer this one too.
-        let goes_on = |attempt: &&Attempt| state.failures == 0 && attempt.is_fresh(now);
-        let going = state.attempt.as_ref().filter(|_| identity.peer_id() < id).filter(goes_on);
-        if going.is_some_and(|attempt| attempt.went_to(from)) {
+        // Simultaneous open: the lower ID's initiation wins. If ours is a retry or went to a different address, it may
+        // never arrive, so answer this one too. Ours stays open: if both sides gave up, both responses would be dropped.
+        let winning = state.attempt.as_ref().filter(|_| identity.peer_id() < id);
+        if winning.is_some_and(|attempt| state.failures == 0 && attempt.is_fresh(now) && attempt.went_to(from)) {
             return Ok(());
         }
-        let both_go_on = going.is_some();
+        let keeps_attempt = winning.is_some();
         let pair = state.exchange.accept(received.pair_secret);
         let (keys, answer) = received.answer(id, &self.secrets, pair, index).ok_or(Drop::Forged)?;
-        if !both_go_on {
+        if !keeps_attempt {
             self.abandon_attempt(id);
         }
         self.install_pending(id, &keys, index, from, now);

@@ -52,6 +52,17 @@ fn simultaneous_open_yields_one_session() {
 }
 
 #[test]
+fn retries_that_cross_yield_a_session_at_once() {
+    let mut pair = Pair::introduced(2, Faults::default());
+    for node in 0..2 {
+        pair.nodes[node].machine.peers.values_mut().for_each(|peer| peer.failures = 2);
+        pair.send(node);
+    }
+    pair.run_ms(100);
+    assert_eq!([pair.state(0), pair.state(1)], [PathState::Established; 2]);
+}
+
+#[test]
 fn another_secret_gets_no_answer() {
     let mut pair = Pair::with_secrets(3, Faults::default(), [secrets(&[7]), secrets(&[8])]);
     pair.introduce(0, false);
