@@ -22,8 +22,8 @@ const CLIENTS: u64 = 10_000;
 const BATCH: usize = 50;
 /// Allows for buffers that grow once, but not for a leak per client.
 const GROWTH_KIB: u64 = 32 * 1024;
-/// A low file descriptor limit. The daemon uses about 40.
-const DESCRIPTORS: usize = 64;
+/// Free file descriptors under the lowered limit. The number in use depends on the number of datapath workers.
+const SPARE_DESCRIPTORS: usize = 24;
 
 #[test]
 fn ten_thousand_abandoned_handshakes_use_bounded_memory_and_block_no_member() {
@@ -75,9 +75,10 @@ fn a_daemon_out_of_descriptors_logs_it_keeps_forwarding_and_recovers() {
     let host = lab.host(1);
     let pods = [host.pod("one").unwrap(), lab.host(2).pod("two").unwrap()];
     let pid = host.daemon_id().unwrap().to_string();
-    host.exec(["prlimit", "--pid", &pid, &format!("--nofile={DESCRIPTORS}")]).unwrap();
+    let limit = descriptors(host) + SPARE_DESCRIPTORS;
+    host.exec(["prlimit", "--pid", &pid, &format!("--nofile={limit}")]).unwrap();
 
-    let batch = half_requests(host, DESCRIPTORS);
+    let batch = half_requests(host, limit);
     eventually(DEADLINE, "the accept error in the log", || {
         let reported = fs::read_to_string(host.log()).unwrap();
         let reported =
