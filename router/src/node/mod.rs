@@ -13,6 +13,7 @@ mod batching;
 mod dispatch;
 mod group_commit;
 mod handle;
+mod io;
 mod parts;
 mod requests;
 mod retry_limiter;
@@ -23,26 +24,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meshwork_api::policy::PolicyWait;
-use meshwork_dns::{ClusterDns, Dns};
+use meshwork_dns::ClusterDns;
 use meshwork_gossip::Gossip;
 use meshwork_sys::netlink::Netlink;
-use meshwork_tunnel::Tunnel;
-use meshwork_wire::PeerId;
 use meshwork_wire::record::{Encryption, PeerRecord, Ranges};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
 
 use self::batching::Batch;
 use self::group_commit::GroupCommit;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
+use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
 use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
 use crate::config::NodeEncryption;
 use crate::datapath::host::Host;
-use crate::datapath::host_reader::{HostReader, Reading};
+use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::underlay::Underlay;
 use crate::datapath::kernel::vxlan::inherited;
 use crate::datapath::node_addresses::NodeAddresses;
@@ -51,7 +50,7 @@ use crate::datapath::pods::{LocalPods, existing_links};
 pub use crate::dns::static_records::StaticRecordError;
 use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
-use crate::ipam::allocator::{AddressEvent, Allocator};
+use crate::ipam::allocator::AddressEvent;
 use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
 use crate::ipam::own_address::OwnAddress;
@@ -74,19 +73,18 @@ use crate::observe::log::EventLog;
 use crate::observe::work::Work;
 use crate::paths::endpoints::Endpoints;
 use crate::paths::monitor::PathMonitor;
-use crate::paths::probe_socket::{Frame, MAX_QUEUED_FRAMES, ProbeSocket};
-use crate::paths::self_test::{Outcome, SelfTest};
+use crate::paths::probe_socket::{MAX_QUEUED_FRAMES, ProbeSocket};
+use crate::paths::self_test::SelfTest;
 use crate::paths::tunnel_peers::TunnelPeers;
 use crate::paths::vxlan_peers::{VxlanPeers, local_terms};
-use crate::peering::control::{ControlQueue, LinkEvent};
+use crate::peering::control::LinkEvent;
 use crate::peering::duplicates::RollbackDetector;
 use crate::peering::manager::Peering;
-use crate::policy::PolicyGate;
 use crate::policy::labels::Labels;
 use crate::services::exports::Exports;
 pub use crate::services::exports::{ExportError, HOST};
 use crate::services::registry::Registry;
-use crate::store::{Store, Update};
+use crate::store::Update;
 use crate::throttle::Throttle;
 use crate::{datapath, dns, ipam};
 
@@ -140,32 +138,6 @@ pub struct Node {
     ring_events: RingEvents,
     path_monitor: PathMonitor,
     self_test: SelfTest,
-}
-
-/// Handles to sockets and to other threads and tasks. Components never see them.
-struct Io {
-    tunnel: Tunnel,
-    kernel: Arc<KernelDriver>,
-    allocator: Allocator,
-    store: Store,
-    netlink: Netlink,
-    dns: Option<Arc<Dns>>,
-    policy: PolicyGate,
-    control_queue: Arc<ControlQueue>,
-    /// `None` unless this node allows VXLAN.
-    probes: Option<ProbeSocket>,
-    host_reader: HostReader,
-    self_tests: mpsc::Sender<Outcome>,
-    /// Tells the policy controller's stream which nodes to read again.
-    changed_nodes: Feed<PeerId>,
-    multicast_links_changed: Arc<Notify>,
-}
-
-/// Results from the threads that the node starts itself.
-struct Inputs {
-    frames: mpsc::Receiver<Frame>,
-    readings: mpsc::Receiver<Reading>,
-    self_tests: mpsc::Receiver<Outcome>,
 }
 
 struct Process {
