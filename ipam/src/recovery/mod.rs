@@ -310,7 +310,7 @@ impl Recovery {
         };
         Some(match list_peers(missing).filter(|_| attempt.is_overdue(view.now)) {
             None if self.may_lease(view) => "this node's address blocks are unconfirmed; waiting for peers".to_owned(),
-            None => "waiting up to 5 s for peers to confirm this node's address blocks".to_owned(),
+            None => "waiting for peers to confirm this node's address blocks".to_owned(),
             Some(names) if self.may_lease(view) => format!(
                 "this node's address blocks are unconfirmed because {names} cannot be reached; it leases from them \
                  but transfers none; restore those peers, or run `meshctl ipam trust` if they are lost"

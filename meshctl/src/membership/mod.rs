@@ -159,7 +159,8 @@ pub(crate) fn leave(global: &Global, client: &Client, force: bool) -> anyhow::Re
     let paths = InstallPaths::default();
     let drained = match is_running(client) {
         true if !service::is_ours(&paths) => bail!(
-            "cannot leave: meshd was not started by `meshctl join`; stop it through its manager, such as its DaemonSet"
+            "cannot leave: meshd was not started by `meshctl join`; run `meshctl drain`, then stop it through its \
+             manager, such as its DaemonSet"
         ),
         true => match detach_and_drain(global, client, force) {
             Err(error) if force => {

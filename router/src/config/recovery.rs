@@ -8,6 +8,7 @@ use meshwork_ipam::{DEAD_AFTER, Ipam, RecoveryMode};
 use super::help;
 
 const MAX_DEAD_SECONDS: u32 = 365 * 24 * 3600;
+const NEVER: Duration = Duration::MAX;
 
 /// How IPAM proceeds when peers are unreachable.
 #[derive(Debug, Clone, Default, Args)]
@@ -19,7 +20,7 @@ pub struct RecoverySettings {
     #[arg(hide_possible_values = true)]
     pub ipam_recovery: IpamRecovery,
 
-    /// Remove peers that a majority of nodes has not reached for this long, such as 1h; at least 30s [default: never]
+    /// Remove peers that a majority of nodes has not reached for this long, from 30s to 365d [default: never]
     #[arg(long, env = "MESHD_REMOVE_DEAD_AFTER", value_name = "DURATION", value_parser = dead_timeout)]
     pub remove_dead_after: Option<Duration>,
 }
@@ -41,16 +42,19 @@ impl RecoverySettings {
             IpamRecovery::Available => RecoveryMode::Available,
             IpamRecovery::Strict => RecoveryMode::Strict,
         });
-        if let Some(timeout) = self.remove_dead_after {
+        if let Some(timeout) = self.remove_dead_after.filter(|timeout| *timeout != NEVER) {
             ipam.remove_dead_after(timeout);
         }
     }
 }
 
 fn dead_timeout(text: &str) -> Result<Duration, &'static str> {
+    if text.trim().eq_ignore_ascii_case("never") {
+        return Ok(NEVER);
+    }
     let seconds = meshwork_settings::seconds(0..=MAX_DEAD_SECONDS)(text).ok();
     let timeout = seconds.map(|seconds| Duration::from_secs(seconds.into())).filter(|timeout| *timeout >= DEAD_AFTER);
-    timeout.ok_or("expected a duration from 30s to 365d, such as 15m or 1h")
+    timeout.ok_or("expected a duration from 30s to 365d, such as 15m or 1h, or `never`")
 }
 
 #[cfg(test)]
@@ -69,6 +73,7 @@ mod tests {
             parse("ipam-recovery = 'strict'\nremove-dead-after = '1h'"),
             Some((IpamRecovery::Strict, Some(3600)))
         );
+        assert_eq!(dead_timeout("never"), Ok(NEVER));
         for invalid in ["ipam-recovery = 'fast'", "remove-dead-after = 29", "remove-dead-after = 'soon'"] {
             assert_eq!(parse(invalid), None, "{invalid}");
         }
