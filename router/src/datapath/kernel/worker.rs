@@ -43,7 +43,7 @@ const MAX_BATCH: usize = 64;
 /// Reconciliation attempts if links disappear concurrently. Each attempt lists the links again.
 const ATTEMPTS: usize = 3;
 
-/// Minimum interval between reads of the firewall counters, which are part of a resync.
+/// Interval between reads of the firewall counters.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Capacity of the event queue, which the node drains twice a second. Further events are dropped.
@@ -120,6 +120,7 @@ impl Worker {
     pub(super) fn run(mut self, requests: &Receiver<Request>) {
         loop {
             let pause = self.resync_interval.saturating_sub(self.last_resync.elapsed());
+            let pause = pause.min(COUNTERS_INTERVAL.saturating_sub(self.last_counter_read.elapsed()));
             let pause = match self.deferred {
                 Some(_) => pause.min(self.throttle.ready_at().saturating_duration_since(Instant::now())),
                 None => pause,
@@ -139,6 +140,10 @@ impl Worker {
             {
                 let outcome = self.apply(deferred);
                 self.record_outcome(outcome.as_ref());
+            }
+            if self.last_counter_read.elapsed() >= COUNTERS_INTERVAL {
+                self.last_counter_read = Instant::now();
+                self.read_counters();
             }
             if self.last_resync.elapsed() >= self.resync_interval {
                 self.resync();
@@ -312,10 +317,6 @@ impl Worker {
     /// Compares a fresh dump with the desired state and repairs any drift.
     fn resync(&mut self) {
         self.last_resync = Instant::now();
-        if self.last_counter_read.elapsed() >= COUNTERS_INTERVAL {
-            self.last_counter_read = self.last_resync;
-            self.read_counters();
-        }
         self.present = None;
         let outcome = self.apply_current();
         self.record_outcome(outcome.as_ref());
