@@ -159,7 +159,7 @@ pub enum LinkError {
     #[error("refused: {0}")]
     Rejected(Refused),
     /// The peer did not authenticate in time.
-    #[error("authentication timed out after {} s; check that the peer runs meshd", ADMISSION_TIMEOUT.as_secs())]
+    #[error("authentication timed out; check that the peer runs meshd")]
     Slow,
     /// The connection has no key, no exporter or a malformed greeting.
     #[error("protocol violation by the peer: {0}")]
