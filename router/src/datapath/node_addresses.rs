@@ -12,7 +12,7 @@ use meshwork_wire::host::{HostRecord, Hosts};
 
 use super::kernel::node_traffic::NodeTraffic;
 use crate::config::{Config, ExemptPort};
-use crate::membership::{MAX_ENDPOINTS, Mesh, MeshWriter};
+use crate::membership::{MAX_ENDPOINTS, Mesh, OwnedStore, StoreWriter};
 
 pub(crate) struct NodeAddresses {
     enabled: bool,
@@ -25,19 +25,23 @@ pub(crate) struct NodeAddresses {
     uncovered: Vec<String>,
 }
 
+impl OwnedStore for Hosts {
+    type Writer = NodeAddresses;
+}
+
 impl NodeAddresses {
     pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
         let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
         Self { enabled, exempt_ports, records: BTreeMap::new(), has_synced: false, uncovered: Vec::new() }
     }
 
-    pub(crate) fn publish(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, addresses: &[IpAddr]) {
+    pub(crate) fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, addresses: &[IpAddr]) {
         if !self.enabled {
             return;
         }
         let addresses = addresses.iter().copied().take(MAX_ENDPOINTS).collect();
         let record = HostRecord { addresses, encrypts: self.exempt_ports.is_some() };
-        if let Err(error) = mesh.gossip_mut().put::<Hosts>(now, &(), &record) {
+        if let Err(error) = mesh.put::<Hosts>(now, &(), &record) {
             tracing::error!(%error, "failed to publish this node's host addresses");
         }
         self.reload(mesh, mesh.me());

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use meshwork_gossip::{Gossip, PublishError};
+use meshwork_gossip::PublishError;
 use meshwork_ipam::Leases;
 use meshwork_wire::record::{NameData, NameOwner, NameRecord, Names, Pods};
 
-use crate::membership::{Mesh, MeshWriter};
+use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 /// Why a static record cannot be added.
 #[derive(Debug, thiserror::Error)]
@@ -26,11 +26,19 @@ pub enum StaticRecordError {
 
 pub(crate) struct StaticRecords(BTreeMap<String, Vec<NameRecord>>);
 
+impl OwnedStore for Names {
+    type Writer = StaticRecords;
+}
+
 impl StaticRecords {
     /// Publishes the records that were restored from disk.
-    pub(crate) fn new(now: Instant, gossip: &mut Gossip, restored: BTreeMap<String, Vec<NameRecord>>) -> Self {
+    pub(crate) fn new(
+        now: Instant,
+        mesh: &mut StoreWriter<'_, Self>,
+        restored: BTreeMap<String, Vec<NameRecord>>,
+    ) -> Self {
         for (name, records) in &restored {
-            if let Err(error) = gossip.put::<Names>(now, name, records) {
+            if let Err(error) = mesh.put::<Names>(now, name, records) {
                 tracing::error!(name, %error, "failed to publish a static DNS record");
             }
         }
@@ -45,7 +53,7 @@ impl StaticRecords {
     pub(crate) fn add(
         &mut self,
         now: Instant,
-        gossip: &mut Gossip,
+        mesh: &mut StoreWriter<'_, Self>,
         name: &str,
         new: NameRecord,
     ) -> Result<Vec<NameRecord>, StaticRecordError> {
@@ -55,7 +63,7 @@ impl StaticRecords {
         if records.len() > 1 && records.iter().any(|record| matches!(record.data, NameData::Alias(_))) {
             return Err(StaticRecordError::NotAlone(name));
         }
-        gossip.put::<Names>(now, &name, &records)?;
+        mesh.put::<Names>(now, &name, &records)?;
         self.0.insert(name, records.clone());
         Ok(records)
     }
@@ -64,12 +72,12 @@ impl StaticRecords {
     pub(crate) fn remove(
         &mut self,
         now: Instant,
-        gossip: &mut Gossip,
+        mesh: &mut StoreWriter<'_, Self>,
         name: &str,
         matches: impl Fn(&NameData) -> bool,
     ) -> Option<Vec<NameRecord>> {
         let remaining = without(self.0.get(name)?, |record| matches(&record.data))?;
-        self.shrink(now, gossip, name.to_owned(), remaining.clone());
+        self.shrink(now, mesh, name.to_owned(), remaining.clone());
         Some(remaining)
     }
 
@@ -77,7 +85,7 @@ impl StaticRecords {
     pub(crate) fn prune(
         &mut self,
         now: Instant,
-        mesh: &mut MeshWriter<'_>,
+        mesh: &mut StoreWriter<'_, Self>,
         leases: &Leases,
     ) -> Vec<(String, Vec<NameRecord>)> {
         let gossip = mesh.gossip();
@@ -92,17 +100,17 @@ impl StaticRecords {
         };
         let pruned = self.0.iter().filter_map(|(name, records)| Some((name.clone(), without(records, is_orphan)?)));
         let pruned: Vec<_> = pruned.collect();
-        pruned.iter().cloned().for_each(|(name, remaining)| self.shrink(now, mesh.gossip_mut(), name, remaining));
+        pruned.iter().cloned().for_each(|(name, remaining)| self.shrink(now, mesh, name, remaining));
         pruned
     }
 
-    fn shrink(&mut self, now: Instant, gossip: &mut Gossip, name: String, remaining: Vec<NameRecord>) {
+    fn shrink(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, name: String, remaining: Vec<NameRecord>) {
         if remaining.is_empty() {
-            gossip.remove::<Names>(now, &name);
+            mesh.remove::<Names>(now, &name);
             self.0.remove(&name);
         } else {
             // The entry gets smaller, so it fits.
-            let _ = gossip.put::<Names>(now, &name, &remaining);
+            let _ = mesh.put::<Names>(now, &name, &remaining);
             self.0.insert(name, remaining);
         }
     }
@@ -147,9 +155,9 @@ mod tests {
         assert!(owner_of(&mesh, &Leases::default(), &[], &data).is_err());
         let record = NameRecord { owner: owner_of(&mesh, &leases, &[], &data).unwrap(), data, ttl_s: 5 };
         let alias = NameRecord { owner: None, data: NameData::Alias("db".to_owned()), ttl_s: 5 };
-        let mut records = StaticRecords::new(now, mesh.gossip_mut(), BTreeMap::new());
-        records.add(now, mesh.gossip_mut(), "www", record).unwrap();
-        assert!(records.add(now, mesh.gossip_mut(), "www", alias).is_err());
+        let mut records = StaticRecords::new(now, &mut mesh.writer(), BTreeMap::new());
+        records.add(now, &mut mesh.writer(), "www", record).unwrap();
+        assert!(records.add(now, &mut mesh.writer(), "www", alias).is_err());
         for (leases, remaining) in [(leases, 1), (Leases::default(), 0)] {
             records.prune(now, &mut mesh.writer(), &leases);
             assert_eq!(mesh.gossip().own::<Names>().count(), remaining);

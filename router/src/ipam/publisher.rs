@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use meshwork_gossip::PublishError;
 use meshwork_gossip::limits::MAX_ORIGIN;
-use meshwork_gossip::{Gossip, PublishError};
 use meshwork_ipam::{Effect, FirstEntry, Leases};
 use meshwork_wire::frame;
 use meshwork_wire::record::{FreeSpace, PodKey, Pods, Removals, Ring, Seeds, WitnessSets};
 
 use super::RING_TOPIC;
+use crate::membership::{OwnedStore, StoreWriter};
 use crate::observe::counted;
 
 /// Pods are published up to this size of the node's entries. The rest is reserved for the ring and the node's record.
@@ -30,31 +31,55 @@ pub(crate) struct Publisher {
     unpublished: BTreeSet<PodKey>,
 }
 
+impl OwnedStore for Ring {
+    type Writer = Publisher;
+}
+
+impl OwnedStore for FreeSpace {
+    type Writer = Publisher;
+}
+
+impl OwnedStore for WitnessSets {
+    type Writer = Publisher;
+}
+
+impl OwnedStore for Seeds {
+    type Writer = Publisher;
+}
+
+impl OwnedStore for Removals {
+    type Writer = Publisher;
+}
+
+impl OwnedStore for Pods {
+    type Writer = Publisher;
+}
+
 impl Publisher {
-    pub(crate) fn apply(&mut self, now: Instant, gossip: &mut Gossip, effect: Effect) -> Option<Output> {
+    pub(crate) fn apply(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, effect: Effect) -> Option<Output> {
         let check = |published: Result<(), PublishError>| {
             if let Err(error) = published {
                 tracing::error!(%error, "failed to publish an IPAM entry");
             }
         };
         match effect {
-            Effect::Send { to, message } => gossip.send(now, to, RING_TOPIC, frame::encode(&message)),
+            Effect::Send { to, message } => mesh.send(now, to, RING_TOPIC, frame::encode(&message)),
             Effect::Publish { upserts, withdrawals } => {
                 for prefix in withdrawals {
-                    gossip.remove::<Ring>(now, &prefix);
+                    mesh.remove::<Ring>(now, &prefix);
                 }
-                check(upserts.iter().try_for_each(|(prefix, block)| gossip.put::<Ring>(now, prefix, block)));
+                check(upserts.iter().try_for_each(|(prefix, block)| mesh.put::<Ring>(now, prefix, block)));
             }
-            Effect::PublishFreeSpace(record) => check(gossip.put::<FreeSpace>(now, &(), &record)),
-            Effect::PublishDeed(record) => check(gossip.put::<WitnessSets>(now, &(), &record)),
-            Effect::PublishSeeds(Some(record)) => check(gossip.put::<Seeds>(now, &(), &record)),
-            Effect::PublishSeeds(None) => drop(gossip.remove::<Seeds>(now, &())),
+            Effect::PublishFreeSpace(record) => check(mesh.put::<FreeSpace>(now, &(), &record)),
+            Effect::PublishDeed(record) => check(mesh.put::<WitnessSets>(now, &(), &record)),
+            Effect::PublishSeeds(Some(record)) => check(mesh.put::<Seeds>(now, &(), &record)),
+            Effect::PublishSeeds(None) => mesh.remove::<Seeds>(now, &()),
             Effect::PublishRemoval(peer, record) => {
-                check(gossip.put::<Removals>(now, &peer, &record));
+                check(mesh.put::<Removals>(now, &peer, &record));
                 return Some(Output::RemovalsChanged);
             }
             Effect::WithdrawRemoval(peer) => {
-                gossip.remove::<Removals>(now, &peer);
+                mesh.remove::<Removals>(now, &peer);
                 return Some(Output::RemovalsChanged);
             }
             Effect::Elect(proposal) => return Some(Output::Elect(proposal)),
@@ -64,7 +89,7 @@ impl Publisher {
             }
             Effect::WithdrawPod(key) => {
                 self.unpublished.remove(&key);
-                gossip.remove::<Pods>(now, &key);
+                mesh.remove::<Pods>(now, &key);
                 return Some(Output::PodsChanged);
             }
             // The allocator thread handles these itself.
@@ -78,28 +103,23 @@ impl Publisher {
         None
     }
 
-    /// Publishes waiting pods within the quota. `make_room` withdraws less important entries and returns whether it did.
-    pub(crate) fn publish_pods(
-        &mut self,
-        now: Instant,
-        gossip: &mut Gossip,
-        leases: &Leases,
-        mut make_room: impl FnMut(&mut Gossip) -> bool,
-    ) {
+    /// Publishes waiting pods. Returns whether all fit in the quota.
+    pub(crate) fn publish_pods(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, leases: &Leases) -> bool {
         while let Some(key) = self.unpublished.pop_first() {
             let Some(lease) = leases.get(&key) else { continue };
-            let has_room = gossip.own_bytes() <= POD_QUOTA || make_room(gossip);
-            match if has_room { gossip.put::<Pods>(now, &key, &lease.pod) } else { Err(PublishError::Origin) } {
+            let has_room = mesh.gossip().own_bytes() <= POD_QUOTA;
+            match if has_room { mesh.put::<Pods>(now, &key, &lease.pod) } else { Err(PublishError::Origin) } {
                 Ok(()) => {}
                 Err(PublishError::Origin) => {
                     self.unpublished.insert(key);
-                    return;
+                    return false;
                 }
                 Err(error @ PublishError::Entry) => {
                     tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod");
                 }
             }
         }
+        true
     }
 
     pub(crate) fn fault(&self) -> Option<String> {
@@ -118,16 +138,16 @@ mod tests {
     #[test]
     fn a_pod_over_the_quota_is_published_when_another_leaves() {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
-        let (gossip, mut publisher, mut leases) = (mesh.gossip_mut(), Publisher::default(), Leases::default());
+        let (mesh, mut publisher, mut leases) = (&mut mesh.writer(), Publisher::default(), Leases::default());
         let waiting = (100..255).map(|number| lease(&number.to_string(), number)).find_map(|mut lease| {
             lease.pod.name = "x".repeat(4000);
             leases.insert(lease.clone());
-            publisher.apply(now, gossip, Effect::PublishPod(lease.name.clone(), lease.pod));
-            publisher.publish_pods(now, gossip, &leases, |_| false);
+            publisher.apply(now, mesh, Effect::PublishPod(lease.name.clone(), lease.pod));
+            publisher.publish_pods(now, mesh, &leases);
             publisher.fault().map(|_| lease.name)
         });
-        publisher.apply(now, gossip, Effect::WithdrawPod(lease("100", 100).name));
-        publisher.publish_pods(now, gossip, &leases, |_| false);
-        assert!(gossip.get::<Pods>(gossip.peer_id(), &waiting.unwrap()).is_some() && publisher.fault().is_none());
+        publisher.apply(now, mesh, Effect::WithdrawPod(lease("100", 100).name));
+        publisher.publish_pods(now, mesh, &leases);
+        assert!(mesh.gossip().get::<Pods>(mesh.me(), &waiting.unwrap()).is_some() && publisher.fault().is_none());
     }
 }

@@ -1,7 +1,6 @@
 //! The mesh as this node sees it: the gossip replica, the peers' records, and which peers are trusted or removed.
 //!
-//! Other components read it through `&Mesh`. Those that publish or manage links get a [`MeshWriter`], which can change
-//! gossip but not membership.
+//! Other components read it through `&Mesh`. Those that publish get a [`StoreWriter`] for their own stores.
 
 pub(crate) mod clusters;
 pub(crate) mod faults;
@@ -13,9 +12,9 @@ pub(crate) mod roster;
 mod tests;
 mod trust;
 mod unnamed;
+mod writer;
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -32,6 +31,7 @@ use meshwork_wire::record::{PeerRecord, Peers};
 use self::removals::Removals;
 pub(crate) use self::trust::Trust;
 use self::unnamed::{PeerEvent, UnnamedEvents};
+pub(crate) use self::writer::{LinkDriver, OwnedStore, StoreWriter};
 use crate::config::{Config, MAX_TRUSTED_SUBNETS};
 use crate::observe::log::EventLog;
 
@@ -57,23 +57,6 @@ pub(crate) struct Mesh {
     has_synced: bool,
 }
 
-/// Read access to the mesh and write access to gossip.
-pub(crate) struct MeshWriter<'a>(&'a mut Mesh);
-
-impl MeshWriter<'_> {
-    pub(crate) fn gossip_mut(&mut self) -> &mut Gossip {
-        &mut self.0.gossip
-    }
-}
-
-impl Deref for MeshWriter<'_> {
-    type Target = Mesh;
-
-    fn deref(&self) -> &Mesh {
-        self.0
-    }
-}
-
 /// Inputs. Only the event loop holds `&mut Mesh`.
 impl Mesh {
     pub(crate) fn new(config: Arc<Config>, gossip: Gossip, trust: Trust, events: EventLog) -> Self {
@@ -85,8 +68,12 @@ impl Mesh {
         self.remembered = peers;
     }
 
-    pub(crate) fn writer(&mut self) -> MeshWriter<'_> {
-        MeshWriter(self)
+    pub(crate) fn writer<C>(&mut self) -> StoreWriter<'_, C> {
+        StoreWriter::new(self)
+    }
+
+    pub(crate) fn link_driver(&mut self) -> LinkDriver<'_> {
+        LinkDriver(self)
     }
 
     pub(crate) fn gossip_mut(&mut self) -> &mut Gossip {

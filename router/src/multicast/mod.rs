@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use meshwork_api::model::{API_VERSION, Group, GroupSender, Multicast};
-use meshwork_gossip::Gossip;
 use meshwork_ipam::Leases;
 use meshwork_multicast::{Interest, Snooper};
 use meshwork_tunnel::{BROADCAST, HOST, Listeners, MulticastTable, SenderTraffic, Verdicts};
@@ -21,7 +20,7 @@ use crate::config::Multicast as Mode;
 use crate::datapath::pods::LocalPods;
 use crate::ipam::allocator::View;
 use crate::ipam::holders::describe_lease;
-use crate::membership::Mesh;
+use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 #[derive(Default)]
 pub(crate) struct Subscriptions {
@@ -44,6 +43,10 @@ struct Link {
     /// `None` for the host.
     pod: Option<PodKey>,
     sources: BTreeSet<IpAddr>,
+}
+
+impl OwnedStore for Groups {
+    type Writer = Subscriptions;
 }
 
 impl Subscriptions {
@@ -117,7 +120,7 @@ impl Subscriptions {
     }
 
     /// Runs the timers and publishes changes. Returns the forwarding table if it may have changed.
-    pub(crate) fn poll_table(&mut self, now: Instant, gossip: &mut Gossip) -> Option<MulticastTable> {
+    pub(crate) fn poll_table(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) -> Option<MulticastTable> {
         self.snooper.handle_timeout(now);
         let is_due = self.published.poll_timeout().is_some_and(|at| at <= now);
         if !(self.snooper.take_changed() | std::mem::take(&mut self.table_dirty) | is_due) {
@@ -125,10 +128,10 @@ impl Subscriptions {
         }
         let local = self.local();
         for (group, interest) in self.published.update(&within_quota(&local), now) {
-            match interest.map(|interest| gossip.put::<Groups>(now, &group, &record(&interest))) {
+            match interest.map(|interest| mesh.put::<Groups>(now, &group, &record(&interest))) {
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::warn!(%group, %error, "failed to publish a multicast subscription"),
-                None => drop(gossip.remove::<Groups>(now, &group)),
+                None => mesh.remove::<Groups>(now, &group),
             }
         }
         let mut listeners: BTreeMap<_, _> =
@@ -224,7 +227,7 @@ mod tests {
         let peer = net.join(2, &[]);
         let mut groups = |net: &mut Fixture| {
             subscriptions.peer_changed(&net.mesh, peer);
-            subscriptions.poll_table(net.now, net.mesh.gossip_mut()).map(|table| table.listeners.len())
+            subscriptions.poll_table(net.now, &mut net.mesh.writer()).map(|table| table.listeners.len())
         };
         net.publish::<Groups>(peer, &[239, 1, 2, 3].into(), &record(&Interest::All));
         assert_eq!(groups(&mut net), Some(1));

@@ -28,7 +28,7 @@ use crate::store::Update;
 
 impl Node {
     pub(super) fn handle_gossip_event(&mut self, now: Instant, event: Event) {
-        self.peering.handle_gossip_event(now, &mut self.mesh.writer(), &event);
+        self.peering.handle_gossip_event(now, &mut self.mesh.link_driver(), &event);
         match event {
             Event::Changed { store, origin } => self.store_changed(now, store, origin),
             Event::Member { peer, state, reason, .. } => {
@@ -61,10 +61,10 @@ impl Node {
                 Err(error) => tracing::warn!(peer = self.mesh.label(from), %error, "ignored an invalid IPAM message"),
             },
             Event::Message { from, topic: IDENTITY_TOPIC, payload } => {
-                self.peering.handle_message(now, &mut self.mesh.writer(), from, &payload);
+                self.peering.handle_message(now, &mut self.mesh.link_driver(), from, &payload);
             }
             Event::Synced { peer } if self.mesh.trust().refuses(peer) => {
-                self.peering.close_if_refused(now, &mut self.mesh.writer(), peer);
+                self.peering.close_if_refused(now, &mut self.mesh.link_driver(), peer);
             }
             Event::Synced { peer } => {
                 self.mesh.neighbour_synced();
@@ -103,7 +103,7 @@ impl Node {
                 if self.mesh.reload_record(origin) {
                     self.admission_changed(now, origin);
                 }
-                self.peering.close_if_refused(now, &mut self.mesh.writer(), origin);
+                self.peering.close_if_refused(now, &mut self.mesh.link_driver(), origin);
                 self.record_changed(now, origin);
             }
             Revocations::ID => {
@@ -251,12 +251,15 @@ impl Node {
             }
             self.group_commit.sent(now, self.mesh.me(), message, backoff);
         }
-        match self.publisher.apply(now, self.mesh.gossip_mut(), effect) {
+        match self.publisher.apply(now, &mut self.mesh.writer(), effect) {
             // Gossip reports only the changes of other nodes.
             Some(publisher::Output::RemovalsChanged) => self.store_changed(now, Removals::ID, self.mesh.me()),
             Some(publisher::Output::PodsChanged) => {
-                let (gossip, view) = (self.mesh.gossip_mut(), self.io.allocator.view());
-                self.publisher.publish_pods(now, gossip, &view.leases, |gossip| self.labels.withdraw(now, gossip));
+                let view = self.io.allocator.view();
+                // Labels give way to pods when the quota is full.
+                while !self.publisher.publish_pods(now, &mut self.mesh.writer(), &view.leases)
+                    && self.labels.withdraw(now, &mut self.mesh.writer())
+                {}
             }
             Some(publisher::Output::Elect(proposal)) => {
                 let RingStart::Elect(program) = self.mesh.config().ring_start.clone() else { return };
@@ -322,7 +325,7 @@ impl Node {
         self.vxlan.handle_timeout(now, &self.mesh, self.peering.links(), |peer| self.io.tunnel.path(peer));
         self.apply_vxlan_outputs();
 
-        self.peering.handle_timeout(now, &mut self.mesh.writer());
+        self.peering.handle_timeout(now, &mut self.mesh.link_driver());
         match self.rollback.handle_timeout(now) {
             Some(Cause::RolledBack(newer)) => {
                 self.process.fatal.get_or_insert(FatalError::RolledBack(newer));

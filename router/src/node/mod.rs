@@ -202,10 +202,10 @@ pub(crate) async fn run_with(
         let wake = node.poll_timeout(Instant::now());
         tokio::select! {
             Some(event) = link_events.recv() => {
-                node.peering.handle_link_event(Instant::now(), &mut node.mesh.writer(), event);
+                node.peering.handle_link_event(Instant::now(), &mut node.mesh.link_driver(), event);
                 let until = Instant::now() + MAX_BATCH;
                 while Instant::now() < until && let Ok(event) = link_events.try_recv() {
-                    node.peering.handle_link_event(Instant::now(), &mut node.mesh.writer(), event);
+                    node.peering.handle_link_event(Instant::now(), &mut node.mesh.link_driver(), event);
                 }
             }
             Some(event) = addresses.recv() => node.handle_address_event(Instant::now(), event),
@@ -288,7 +288,7 @@ impl Node {
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
             zone: MeshZone::new(now, mesh.me()),
-            static_records: StaticRecords::new(now, mesh.gossip_mut(), restored.dns_records.clone()),
+            static_records: StaticRecords::new(now, &mut mesh.writer(), restored.dns_records.clone()),
             exports: Exports::new(restored.exports.clone()),
             registry: Registry::new(now),
             subscriptions: Subscriptions::new(config.multicast, parts.policy.wait() == PolicyWait::Closed),
@@ -355,7 +355,7 @@ impl Node {
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
             self.handle_gossip_event(now, event);
         }
-        self.peering.review(now, &mut self.mesh.writer());
+        self.peering.review(now, &mut self.mesh.link_driver());
         self.apply_peering_outputs();
         self.reconcile(now);
         self.deliver_group(now);
@@ -364,7 +364,7 @@ impl Node {
         self.update_labels(now);
         self.update_services(now);
         self.update_multicast(now);
-        self.peering.transmit(now, &mut self.mesh.writer());
+        self.peering.transmit(now, &mut self.mesh.link_driver());
         self.record_events(now);
         self.schedule_batches(now);
     }
@@ -500,7 +500,7 @@ impl Node {
         if self.subscriptions.update_links(now, &self.pods, &view, host, index_of) {
             self.io.multicast_links_changed.notify_one();
         }
-        if let Some(table) = self.subscriptions.poll_table(now, self.mesh.gossip_mut()) {
+        if let Some(table) = self.subscriptions.poll_table(now, &mut self.mesh.writer()) {
             self.io.tunnel.set_groups(table);
         }
         for (link, query) in self.subscriptions.take_queries() {
@@ -512,7 +512,7 @@ impl Node {
 
     fn update_exports(&mut self, now: Instant) {
         let host: &[IpAddr] = if self.host.is_exposed() { self.own.addresses() } else { &[] };
-        for (source, exports) in self.exports.update(now, self.mesh.gossip_mut(), &self.io.allocator.view(), host) {
+        for (source, exports) in self.exports.update(now, &mut self.mesh.writer(), &self.io.allocator.view(), host) {
             self.io.store.save_in_background("the withdrawal of a service endpoint", Update::Exports(source, exports));
         }
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());

@@ -424,13 +424,13 @@ impl Node {
         let view = self.io.allocator.view();
         let owner = dns::static_records::owner_of(&self.mesh, &view.leases, self.own.addresses(), &data)?;
         let record = NameRecord { data, ttl_s, owner };
-        let records = self.static_records.add(Instant::now(), self.mesh.gossip_mut(), name, record);
+        let records = self.static_records.add(Instant::now(), &mut self.mesh.writer(), name, record);
         records.inspect(|_| self.zone.node_changed(self.mesh.me()))
     }
 
     /// Removes static DNS records. Returns the remaining ones, or `None` if none matched.
     pub fn take_name(&mut self, name: &str, matches: impl Fn(&NameData) -> bool) -> Option<Vec<NameRecord>> {
-        let records = self.static_records.remove(Instant::now(), self.mesh.gossip_mut(), name, matches);
+        let records = self.static_records.remove(Instant::now(), &mut self.mesh.writer(), name, matches);
         records.inspect(|_| self.zone.node_changed(self.mesh.me()))
     }
 
@@ -442,7 +442,7 @@ impl Node {
     /// Replaces the exports of a source. An endpoint without addresses is the host itself. An error changes nothing.
     pub fn offer(&mut self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError> {
         let now = Instant::now();
-        let result = self.exports.replace(now, self.mesh.gossip_mut(), &self.io.allocator.view(), source, &exports);
+        let result = self.exports.replace(now, &mut self.mesh.writer(), &self.io.allocator.view(), source, &exports);
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());
         result
     }

@@ -20,7 +20,7 @@ use super::links::{Links, Verdict};
 use super::neighbours::Neighbours;
 use super::report;
 use crate::config::Target;
-use crate::membership::{Mesh, MeshWriter};
+use crate::membership::{LinkDriver, Mesh};
 use crate::observe::log::truncated;
 use crate::random::jitter;
 use crate::runtime_files;
@@ -122,7 +122,7 @@ impl Peering {
         self.links.poll_activity(now, gossip);
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Instant, mesh: &mut MeshWriter<'_>) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         self.control.set_overloaded(mesh.gossip().lag() >= SHED_LAG);
         for link in self.pending.take_unanswered(now, mesh.gossip()) {
             self.close(now, mesh, link.peer, "replaced by a new process with the same identity", Close::Code(0));
@@ -137,7 +137,7 @@ impl Peering {
         }
     }
 
-    pub(crate) fn handle_link_event(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, event: LinkEvent) {
+    pub(crate) fn handle_link_event(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, event: LinkEvent) {
         match event {
             LinkEvent::Knock(request) => self.neighbours.handle_request(now, mesh, &self.links, request),
             LinkEvent::Up(link) => self.link_up(now, mesh, *link),
@@ -164,14 +164,14 @@ impl Peering {
         }
     }
 
-    pub(crate) fn handle_gossip_event(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, event: &Event) {
+    pub(crate) fn handle_gossip_event(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, event: &Event) {
         self.neighbours.handle_gossip_event(now, &self.links, event);
         if let Event::LinkSilent { peer } = event {
             self.link_lost(now, mesh, *peer, &LinkError::Silent);
         }
     }
 
-    pub(crate) fn handle_message(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, from: PeerId, payload: &[u8]) {
+    pub(crate) fn handle_message(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, from: PeerId, payload: &[u8]) {
         match Message::decode(payload) {
             Ok(Message::Challenge(tag)) => {
                 self.outputs.push_back(Output::CopySeen);
@@ -185,7 +185,7 @@ impl Peering {
 
     /// Closes the link to a peer that claims the wrong cluster. Call this only after its record changed or its link has
     /// synced; until then the record may be outdated.
-    pub(crate) fn close_if_refused(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, peer: PeerId) {
+    pub(crate) fn close_if_refused(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, peer: PeerId) {
         let refusal = mesh.trust().refusal(peer).filter(|refusal| refusal.is_wrong_cluster());
         let Some((refusal, address)) = refusal.zip(self.links.address(peer)) else { return };
         let reason = refusal.reason();
@@ -236,7 +236,7 @@ impl Peering {
     }
 
     /// Reviews the neighbour selection if that is due, and closes a surplus link.
-    pub(crate) fn review(&mut self, now: Instant, mesh: &mut MeshWriter<'_>) {
+    pub(crate) fn review(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         if let Some(peer) = self.neighbours.review(now, mesh, &self.links) {
             tracing::info!(peer = mesh.label(peer), "closed a control link that neither end needs");
             self.close(now, mesh, peer, "closed because both ends have enough other links", Close::Surplus);
@@ -249,7 +249,7 @@ impl Peering {
     }
 
     /// Starts the dials that are due and sends gossip's frames. A full queue drops the frame; anti-entropy repairs that.
-    pub(crate) fn transmit(&mut self, now: Instant, mesh: &mut MeshWriter<'_>) {
+    pub(crate) fn transmit(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         for (target, caller) in self.neighbours.poll_dials(now, mesh, &self.links) {
             self.control.dial(target, caller);
         }
@@ -266,7 +266,7 @@ impl Peering {
         self.control.close().await;
     }
 
-    fn link_up(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, link: LinkSender) {
+    fn link_up(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, link: LinkSender) {
         let peer = link.peer;
         if !self.control.accepts(link.key_id) {
             // The secrets changed during the handshake.
@@ -297,7 +297,7 @@ impl Peering {
         }
     }
 
-    fn establish(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, link: LinkSender) {
+    fn establish(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, link: LinkSender) {
         let LinkSender { peer, address, .. } = link;
         // Its challenge went to a process that no longer has the link. It will redial.
         if let Some(pending) = self.pending.take(peer) {
@@ -325,7 +325,7 @@ impl Peering {
         self.schedule_review(now);
     }
 
-    fn close(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, peer: PeerId, reason: &str, how: Close) {
+    fn close(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, peer: PeerId, reason: &str, how: Close) {
         let Some(link) = self.links.remove(peer) else { return };
         let (address, direction) = (link.address, report::direction(&link));
         mesh.peer_event(peer, EventKind::LinkDown { peer, address, direction }, &format!("{address}: {reason}"));
@@ -346,7 +346,7 @@ impl Peering {
         self.schedule_review(now);
     }
 
-    fn link_lost(&mut self, now: Instant, mesh: &mut MeshWriter<'_>, peer: PeerId, error: &LinkError) {
+    fn link_lost(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, peer: PeerId, error: &LinkError) {
         tracing::info!(peer = mesh.label(peer), reason = %error, "control link lost");
         if let LinkError::Rejected(Refused::CutOff) = error {
             self.outputs.push_back(Output::OwnClusterRevoked(true));
@@ -376,7 +376,7 @@ impl Peering {
     fn handle_response(
         &mut self,
         now: Instant,
-        mesh: &mut MeshWriter<'_>,
+        mesh: &mut LinkDriver<'_>,
         peer: PeerId,
         tag: Tag,
         run: u64,

@@ -52,7 +52,7 @@ impl Host {
                 }
             }
         }
-        let (now, mesh) = (Instant::now(), &mut self.mesh.writer());
+        let (now, mesh) = (Instant::now(), &mut self.mesh.link_driver());
         while let Ok(event) = self.events.try_recv() {
             self.peering.handle_link_event(now, mesh, event);
         }
@@ -62,10 +62,10 @@ impl Host {
             if let Event::Changed { origin, .. } = event {
                 self.mesh.reload_record(origin);
             } else if let Event::Message { from, payload, .. } = event {
-                self.peering.handle_message(now, &mut self.mesh.writer(), from, &payload);
+                self.peering.handle_message(now, &mut self.mesh.link_driver(), from, &payload);
             }
         }
-        self.peering.transmit(now, &mut self.mesh.writer());
+        self.peering.transmit(now, &mut self.mesh.link_driver());
         self.outputs.extend(std::iter::from_fn(|| self.peering.poll_output()));
     }
 }

@@ -9,14 +9,13 @@ use std::time::Instant;
 
 use meshwork_api::model::API_VERSION;
 use meshwork_api::policy::{KnownLabels, LabelExchange, NodeLabels, SharedLabels};
-use meshwork_gossip::Gossip;
 use meshwork_gossip::limits::MAX_ORIGIN;
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest, LabelRequests, PodLabels};
 use meshwork_wire::record::PodKey;
 
-use crate::membership::{Mesh, MeshWriter};
+use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 use crate::throttle::Throttle;
 
@@ -34,6 +33,14 @@ pub(crate) struct Labels {
     pods_dirty: bool,
     throttle: Throttle,
     unpublished: usize,
+}
+
+impl OwnedStore for LabelRequests {
+    type Writer = Labels;
+}
+
+impl OwnedStore for PodLabels {
+    type Writer = Labels;
 }
 
 impl Labels {
@@ -72,7 +79,7 @@ impl Labels {
     pub(crate) fn update(
         &mut self,
         now: Instant,
-        mesh: &mut MeshWriter<'_>,
+        mesh: &mut StoreWriter<'_, Self>,
         leases: &Leases,
         has_controller: bool,
     ) -> bool {
@@ -88,33 +95,33 @@ impl Labels {
             changed = before != self.requested;
         }
         if std::mem::take(&mut self.pods_dirty) || changed {
-            self.publish(now, mesh.gossip_mut(), self.answers(leases, has_controller));
+            self.publish(now, mesh, self.answers(leases, has_controller));
         }
         changed
     }
 
-    fn publish(&mut self, now: Instant, gossip: &mut Gossip, answers: BTreeMap<PodKey, LabelRecord>) {
-        let before = gossip.own::<LabelRequests>().next().map(|((), request)| request).unwrap_or_default();
-        self.publish_keys(now, gossip, before.told.common(&self.requested));
-        let gone = gossip.own::<PodLabels>().map(|(pod, _)| pod).filter(|pod| !answers.contains_key(pod));
+    fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, answers: BTreeMap<PodKey, LabelRecord>) {
+        let before = mesh.gossip().own::<LabelRequests>().next().map(|((), request)| request).unwrap_or_default();
+        self.publish_keys(now, mesh, before.told.common(&self.requested));
+        let gone = mesh.gossip().own::<PodLabels>().map(|(pod, _)| pod).filter(|pod| !answers.contains_key(pod));
         for pod in gone.collect::<Vec<_>>() {
-            gossip.remove::<PodLabels>(now, &pod);
+            mesh.remove::<PodLabels>(now, &pod);
         }
         self.unpublished = 0;
         for (pod, labels) in answers {
-            if gossip.own_bytes() > LABEL_QUOTA || gossip.put::<PodLabels>(now, &pod, &labels).is_err() {
-                gossip.remove::<PodLabels>(now, &pod);
+            if mesh.gossip().own_bytes() > LABEL_QUOTA || mesh.put::<PodLabels>(now, &pod, &labels).is_err() {
+                mesh.remove::<PodLabels>(now, &pod);
                 self.unpublished += 1;
             }
         }
-        self.publish_keys(now, gossip, self.requested.clone());
+        self.publish_keys(now, mesh, self.requested.clone());
     }
 
-    fn publish_keys(&self, now: Instant, gossip: &mut Gossip, answered: LabelKeys) {
+    fn publish_keys(&self, now: Instant, mesh: &mut StoreWriter<'_, Self>, answered: LabelKeys) {
         let request = LabelRequest { asked: self.local.asked.clone(), told: answered };
         if request == LabelRequest::default() {
-            gossip.remove::<LabelRequests>(now, &());
-        } else if let Err(error) = gossip.put::<LabelRequests>(now, &(), &request) {
+            mesh.remove::<LabelRequests>(now, &());
+        } else if let Err(error) = mesh.put::<LabelRequests>(now, &(), &request) {
             tracing::error!(%error, "failed to publish the label keys that local policies need");
         }
     }
@@ -138,10 +145,10 @@ impl Labels {
     }
 
     /// Withdraws all labels to make room for pods. Returns whether there were any.
-    pub(crate) fn withdraw(&mut self, now: Instant, gossip: &mut Gossip) -> bool {
-        let pods: Vec<PodKey> = gossip.own::<PodLabels>().map(|(pod, _)| pod).collect();
+    pub(crate) fn withdraw(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) -> bool {
+        let pods: Vec<PodKey> = mesh.gossip().own::<PodLabels>().map(|(pod, _)| pod).collect();
         for pod in &pods {
-            gossip.remove::<PodLabels>(now, pod);
+            mesh.remove::<PodLabels>(now, pod);
         }
         self.pods_dirty |= !pods.is_empty();
         !pods.is_empty()

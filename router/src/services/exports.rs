@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use meshwork_gossip::{Gossip, PublishError};
+use meshwork_gossip::PublishError;
 use meshwork_state::ExportedService;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Services as ServicesStore};
 
 use super::{SERVICE_QUOTA, combined, has_room, is_label, published_size};
 use crate::ipam::allocator::View;
+use crate::membership::{OwnedStore, StoreWriter};
 
 /// The source of exports that an operator makes with `meshctl`.
 pub const HOST: &str = "host";
@@ -47,6 +48,10 @@ pub(crate) struct Exports {
     is_over_quota: bool,
 }
 
+impl OwnedStore for ServicesStore {
+    type Writer = Exports;
+}
+
 impl Exports {
     pub(crate) fn new(restored: BTreeMap<String, Vec<ExportedService>>) -> Self {
         Self { by_source: restored, host: Vec::new(), is_over_quota: false }
@@ -60,7 +65,7 @@ impl Exports {
     pub(crate) fn replace(
         &mut self,
         now: Instant,
-        gossip: &mut Gossip,
+        mesh: &mut StoreWriter<'_, Self>,
         view: &View,
         source: &str,
         exports: &[ExportedService],
@@ -80,9 +85,9 @@ impl Exports {
         }
         let before =
             self.by_source.insert(source.to_owned(), with_local_endpoints(source, exports, &held)).unwrap_or_default();
-        self.publish(now, gossip).inspect_err(|_| {
+        self.publish(now, mesh).inspect_err(|_| {
             self.by_source.insert(source.to_owned(), before);
-            self.republish(now, gossip);
+            self.republish(now, mesh);
         })
     }
 
@@ -104,7 +109,7 @@ impl Exports {
     pub(crate) fn update(
         &mut self,
         now: Instant,
-        gossip: &mut Gossip,
+        mesh: &mut StoreWriter<'_, Self>,
         view: &View,
         host: &[IpAddr],
     ) -> Vec<(String, Vec<ExportedService>)> {
@@ -119,18 +124,18 @@ impl Exports {
             .map(|(source, exports)| (source.clone(), with_local_endpoints(source, exports, &held)));
         let changed: Vec<_> = pruned.filter(|(source, exports)| self.by_source.get(source) != Some(exports)).collect();
         self.by_source.extend(changed.clone());
-        self.republish(now, gossip);
+        self.republish(now, mesh);
         changed
     }
 
-    fn republish(&mut self, now: Instant, gossip: &mut Gossip) {
-        if let Err(error) = self.publish(now, gossip) {
+    fn republish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) {
+        if let Err(error) = self.publish(now, mesh) {
             tracing::error!(%error, "failed to publish this node's services");
         }
     }
 
     /// Publishes what fits. It is an error if an operator's export does not, because the operator can act on that.
-    fn publish(&mut self, now: Instant, gossip: &mut Gossip) -> Result<(), ExportError> {
+    fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) -> Result<(), ExportError> {
         let mut records = BTreeMap::<&ServiceKey, Vec<ServiceRecord>>::new();
         for (key, record) in self.by_source.values().flatten() {
             let mut record = record.clone();
@@ -152,11 +157,11 @@ impl Exports {
             tracing::warn!(count, first, "some services are not published: the limit is {SERVICE_QUOTA} bytes");
         }
         self.is_over_quota = !excess.is_empty();
-        let published: Vec<ServiceKey> = gossip.own::<ServicesStore>().map(|(key, _)| key).collect();
+        let published: Vec<ServiceKey> = mesh.gossip().own::<ServicesStore>().map(|(key, _)| key).collect();
         for key in published.iter().filter(|key| !wanted.contains_key(*key)) {
-            gossip.remove::<ServicesStore>(now, key);
+            mesh.remove::<ServicesStore>(now, key);
         }
-        Ok(wanted.iter().try_for_each(|(key, record)| gossip.put::<ServicesStore>(now, key, record))?)
+        Ok(wanted.iter().try_for_each(|(key, record)| mesh.put::<ServicesStore>(now, key, record))?)
     }
 }
 
@@ -203,7 +208,7 @@ mod tests {
         (key, ServiceRecord { since_s: 1, is_headless: false, ports: Vec::new(), endpoints })
     }
 
-    fn published(gossip: &Gossip) -> Vec<ExportedService> {
+    fn published(gossip: &meshwork_gossip::Gossip) -> Vec<ExportedService> {
         gossip.own::<ServicesStore>().collect()
     }
 
@@ -211,7 +216,7 @@ mod tests {
     fn a_rejected_replacement_changes_nothing() {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
         let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
-        let mut replace = |source, services: &[_]| exports.replace(now, mesh.gossip_mut(), &view, source, services);
+        let mut replace = |source, services: &[_]| exports.replace(now, &mut mesh.writer(), &view, source, services);
         let web = [service("web", Some(2))];
         replace(HOST, &web).unwrap();
         assert!(matches!(replace("other", &[]), Err(ExportError::Source(_))));
@@ -228,9 +233,9 @@ mod tests {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
         let web = vec![service("web", Some(2))];
         let mut exports = Exports::new([(HOST.to_owned(), web.clone())].into());
-        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[&lease("pod", 2)]), &[]), []);
+        assert_eq!(exports.update(now, &mut mesh.writer(), &view(&[&lease("pod", 2)]), &[]), []);
         assert_eq!(published(mesh.gossip()), web);
-        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[]), [(HOST.to_owned(), Vec::new())]);
+        assert_eq!(exports.update(now, &mut mesh.writer(), &view(&[]), &[]), [(HOST.to_owned(), Vec::new())]);
         assert_eq!(published(mesh.gossip()), []);
     }
 
@@ -238,9 +243,9 @@ mod tests {
     fn a_host_endpoint_is_published_only_while_the_host_is_exposed() {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
         let mut exports = Exports::new([(HOST.to_owned(), vec![service("ssh", None)])].into());
-        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[[10, 32, 0, 1].into()]), []);
+        assert_eq!(exports.update(now, &mut mesh.writer(), &view(&[]), &[[10, 32, 0, 1].into()]), []);
         assert_eq!(published(mesh.gossip()), [service("ssh", Some(1))]);
-        assert_eq!(exports.update(now, mesh.gossip_mut(), &view(&[]), &[]), []);
+        assert_eq!(exports.update(now, &mut mesh.writer(), &view(&[]), &[]), []);
         assert_eq!(published(mesh.gossip())[0].1.endpoints, []);
     }
 
