@@ -37,7 +37,10 @@ impl UdpSocket {
         sockopt::set_socket_reuseport(self, true)?;
         let mut members = Vec::with_capacity(count);
         for index in 0..count {
-            members.push(open(self.local_address(), true)?);
+            let member = open(self.local_address(), true)?;
+            // With FREEBIND, IPv6 would send from a source address that the host does not have, instead of failing.
+            sockopt::set_ip_freebind(&member, false)?;
+            members.push(member);
             // The kernel accepts a program only once the group exists.
             if index == 0 {
                 self.steer(Steering::First)?;
@@ -100,6 +103,24 @@ mod tests {
             assert_arrives(&[5, 0, 0x21], &first);
             assert_arrives(&[4], &first);
             assert!(matches!(UdpSocket::bind(first.local_address()), Err(BindError::InUse(_))));
+        }
+    }
+
+    #[test]
+    fn no_socket_sends_from_an_address_that_the_host_lacks() {
+        let first = UdpSocket::bind("[::]:0".parse().unwrap()).unwrap();
+        let (members, port) = (first.open_group(1).unwrap(), first.open_source_port().unwrap());
+        for loopback in ["127.0.0.1:0", "[::1]:0"] {
+            let receiver = std::net::UdpSocket::bind(loopback).unwrap();
+            receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            let to = receiver.local_addr().unwrap();
+            for (sender, source) in [&first, &members[0], &port]
+                .into_iter()
+                .flat_map(|sender| ["192.0.2.1", "2001:db8::1"].map(|source| (sender, source.parse().unwrap())))
+            {
+                sender.send_segments(to, Some(source), &[IoSlice::new(b"data")], 100).unwrap();
+                assert_eq!(receiver.recv_from(&mut [0; 8]).unwrap().1.ip(), to.ip(), "from {source}");
+            }
         }
     }
 }

@@ -191,15 +191,15 @@ impl PathSelector {
         candidate
     }
 
-    /// Updates a circuit's relay address, or removes the circuit if `None`.
-    pub(crate) fn move_label(&mut self, label: Label, address: Option<SocketAddr>) {
-        match address {
+    /// Updates the path to a circuit's first relay, or removes the circuit if `None`.
+    pub(crate) fn move_label(&mut self, label: Label, hop: Option<Endpoint>) {
+        match hop {
             None => self.list.retain(|candidate| candidate.endpoint.label != Some(label)),
-            Some(address) => {
+            Some(hop) => {
                 let candidates = self.list.iter_mut().map(|candidate| &mut candidate.endpoint).chain(&mut self.used);
                 candidates
                     .filter(|candidate| candidate.label == Some(label))
-                    .for_each(|candidate| candidate.address = address);
+                    .for_each(|candidate| *candidate = Endpoint { label: Some(label), ..hop });
             }
         }
     }

@@ -341,7 +341,7 @@ impl Machine {
             let Some(state) = self.circuits.get(&label).and_then(|id| self.peers.get_mut(id)) else { continue };
             let Some(circuit) = state.relaying.get_mut(label) else { continue };
             circuit.next = now;
-            state.candidates.move_label(label, Some(hop.address));
+            state.candidates.move_label(label, Some(hop));
             if let Some(endpoint) = state.endpoint.as_mut().filter(|endpoint| endpoint.label == Some(label)) {
                 (endpoint.address, endpoint.source) = (hop.address, hop.source);
             }

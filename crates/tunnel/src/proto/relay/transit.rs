@@ -304,7 +304,7 @@ impl Machine {
         self.send_control_on(requester, from.without_label(), &ControlMessage::SupportsFanout { label });
         let device_mtu = self.inner_mtu();
         if let Some(state) = self.peers.get_mut(&origin) {
-            state.candidates.move_label(label, Some(from.address));
+            state.candidates.move_label(label, Some(from));
             state.candidates.learn(from, passed, device_mtu, now);
         }
     }

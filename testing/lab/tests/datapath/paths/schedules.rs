@@ -152,8 +152,9 @@ fn streams_survive_random_faults_and_stay_encrypted() {
                 Ok(still.map_or(Progress::Done(()), |(_, (from, to))| {
                     let paths =
                         [(from, to), (to, from)].map(|(host, to)| known_path(lab.host(host), &format!("h{to}")));
+                    let sockets = [from, to].map(|host| pod(host).namespace().exec(["ss", "-tinom"]).unwrap()).concat();
                     Progress::Missing(format!(
-                        "a block from h{from} to h{to} after {:?}: {paths:#?}",
+                        "a block from h{from} to h{to} after {:?}: {sockets}{paths:#?}",
                         started_at.elapsed()
                     ))
                 }))

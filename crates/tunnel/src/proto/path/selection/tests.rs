@@ -106,3 +106,13 @@ fn prefers_less_loaded_relay() {
         assert_eq!(taken, relays[1 - busy]);
     }
 }
+
+#[test]
+fn a_moved_circuit_drops_the_source_address_of_its_old_hop() {
+    let (mut candidates, now) = (PathSelector::default(), Instant::now());
+    let old = Endpoint { source: Some([192, 0, 2, 9].into()), ..endpoint(1, Some(7)) };
+    let new = Endpoint { address: "[2001:db8::1]:1".parse().unwrap(), source: None, ..old };
+    candidates.learn(old, Vec::new(), FULL, now);
+    candidates.move_label(Label(7), Some(new.without_label()));
+    assert_eq!(candidates.iter().map(|candidate| candidate.endpoint).collect::<Vec<_>>(), [new]);
+}
