@@ -6,8 +6,9 @@ pub(crate) use peers::name;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
-use crate::policy::{Action, Direction, Peer, PolicyName, Ports, Rule};
+use crate::policy::{Action, Direction, PolicyName, Ports, Rule};
 use crate::remote::uses_peer_port_names;
 use crate::ruleset::{Chain, Counter, LinkRules, PeerMatch, PortMatch, Ruleset, Step, THIS_HOST, Verdict};
 use crate::world::{Index, NamedPort, Node, Pod, PodName, World};
@@ -182,10 +183,9 @@ impl<'a> Compiler<'a> {
         };
         let ports = port_matches(rule, direction, own);
         let mut peers = if ports.is_empty() { Vec::new() } else { self.peers(rule.peers.as_deref(), rule.action) };
-        // A pod also reaches its node at addresses that no Node object lists, such as its gateway.
-        let selects_host =
-            |peer: &Peer| matches!((peer, self.node), (Peer::Nodes(nodes), Some(node)) if nodes.selects(&node.labels));
-        peers.extend(rule.peers.iter().flatten().any(selects_host).then(|| PeerMatch::In(THIS_HOST.to_owned())));
+        if direction == Direction::Egress && self.node.is_some_and(|node| matches_whole_node(rule, node)) {
+            peers.push(PeerMatch::In(THIS_HOST.to_owned()));
+        }
         let services = services.into_iter().map(|set| (PeerMatch::Service(set), PortMatch::Anything));
         combined(&peers, &ports).chain(services).collect()
     }

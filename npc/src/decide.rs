@@ -3,13 +3,18 @@
 //! The result must agree with the compiled ruleset that the kernel evaluates.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::compile::matches_port;
+use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, Peer, Policy, PolicyName, Ports, Protocol, Rule};
 use crate::remote::{RemotePod, uses_peer_port_names};
-use crate::world::{NamedPort, Pod, PodName, World};
+use crate::world::{NamedPort, Node, Pod, PodName, World};
+
+/// Every pod's gateways, which are addresses of its own node.
+const GATEWAYS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1)), IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1))];
 
 /// A connection to evaluate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +144,8 @@ pub fn decide(world: &World, connection: &Connection, mode: EvaluationMode) -> D
     let asked = |direction| {
         let (subject, other) = if direction == Direction::Egress { (&from, &to) } else { (&to, &from) };
         let ports = to.pod.map_or(&[][..], |(_, pod)| &pod.ports);
-        evaluate(subject, &MatchContext { world, other, ports, connection, mode }, direction)
+        let own_node = subject.pod.and_then(|(_, pod)| world.nodes.get(pod.node.as_ref()?));
+        evaluate(subject, &MatchContext { world, own_node, other, ports, connection, mode }, direction)
     };
     Decision { egress: asked(Direction::Egress), ingress: asked(Direction::Ingress) }
 }
@@ -167,8 +173,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
         return DirectionVerdict::Elsewhere(cluster);
     }
     let Some((name, pod)) = subject.pod else { return DirectionVerdict::NoPod };
-    let own_node = pod.node.as_ref().and_then(|node| world.nodes.get(node));
-    let is_own_node = own_node.is_some_and(|node| node.addresses.contains(&other.address));
+    let is_own_node = asked.is_own_node();
     if subject.address == other.address || is_own_node && direction == Direction::Ingress {
         return DirectionVerdict::Always;
     }
@@ -218,6 +223,8 @@ impl From<Found<'_>> for DirectionVerdict {
 /// The context for matching rules.
 struct MatchContext<'a> {
     world: &'a World,
+    /// The node of the pod whose policies are evaluated.
+    own_node: Option<&'a Node>,
     other: &'a End<'a>,
     /// The destination's named ports.
     ports: &'a [NamedPort],
@@ -226,6 +233,12 @@ struct MatchContext<'a> {
 }
 
 impl MatchContext<'_> {
+    /// Whether the other endpoint is the pod's own node.
+    fn is_own_node(&self) -> bool {
+        let address = &self.other.address;
+        GATEWAYS.contains(address) || self.own_node.is_some_and(|node| node.addresses.contains(address))
+    }
+
     fn first<'p>(&self, policies: &[Named<'p>], direction: Direction) -> Option<Found<'p>> {
         rules(policies, direction).find_map(|(policy, rule)| {
             let fails_closed = self.other.remote.is_some_and(|remote| remote.fails_closed(rule, direction));
@@ -263,6 +276,7 @@ impl MatchContext<'_> {
             Peer::Block { .. } => peer.covers(self.other.address),
         };
         rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is))
+            || self.is_own_node() && self.own_node.is_some_and(|node| matches_whole_node(rule, node))
     }
 
     fn is_port(&self, rule: &Rule) -> bool {

@@ -238,7 +238,7 @@ impl Sources {
                 let overlay: BTreeSet<IpAddr> = in_mesh().flat_map(|node| &node.addresses).copied().collect();
                 let host = known.as_ref().filter(|_| !overlay.is_empty()).map(|node| node.addresses.clone());
                 let node = known.or_else(|| in_mesh().next().map(|_| Node::default())).map(|mut node| {
-                    node.addresses.extend(&overlay);
+                    overlay.iter().for_each(|address| node.add_overlay_address(*address));
                     node
                 });
                 set(&mut self.world.nodes, name, node);

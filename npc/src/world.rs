@@ -69,6 +69,24 @@ pub struct Node {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+impl Node {
+    /// Adds an overlay address. It is marked in the labels, because a new field would break this released struct.
+    pub(crate) fn add_overlay_address(&mut self, address: IpAddr) {
+        self.addresses.insert(address);
+        self.labels.insert(overlay_marker(address), String::new());
+    }
+
+    /// The addresses of the Node object, without those in the pod range.
+    pub(crate) fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().filter(|address| !self.labels.contains_key(&overlay_marker(*address)))
+    }
+}
+
+/// Not a valid label key, so no Node object can have it.
+fn overlay_marker(address: IpAddr) -> String {
+    format!("overlay {address}")
+}
+
 /// A snapshot of all objects that affect policy evaluation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct World {

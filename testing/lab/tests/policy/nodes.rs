@@ -42,16 +42,21 @@ fn only_cluster_wide_egress_rules_apply_to_the_pods_own_node() {
     let host = lab.host(1);
     let [web, db] = ["web", "db"].map(|name| host.pod(name).unwrap());
     let manifests = Manifests::new(&host.directory());
+    let [v4, v6] = host.underlay();
+    manifests.put(
+        "node",
+        &format!("kind: Node\napiVersion: v1\nmetadata: {{name: h1}}\nstatus: {{addresses: [{{address: '{v4}'}}]}}"),
+    );
     manifests.put("nothing", DENY_ALL);
     let controller = host.start_policy_controller(&manifests.flags()).unwrap();
     enforces(host, &["lab/nothing"]);
     let (listener, _probed) = (listen(host.namespace()), listen(web.namespace()));
-    let [v4, v6] = host.underlay();
     let client = web.namespace().run(|| TcpStream::connect_timeout(&(v4, PORT).into(), DEADLINE)).unwrap();
     let mut client = client.expect("NetworkPolicy does not isolate a pod from its node");
     let _server = listener.accept().unwrap();
 
-    for (tier, peer) in [("Admin", "nodes: {}"), ("Baseline", "networks: ['0.0.0.0/0', '::/0']")] {
+    // The block contains neither the IPv6 address nor the gateway.
+    for (tier, peer) in [("Admin", "nodes: {}"), ("Baseline", &format!("networks: ['{v4}/32']"))] {
         let name = tier.to_lowercase();
         let policy = format!(
             "kind: ClusterNetworkPolicy
