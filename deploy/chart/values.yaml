@@ -31,8 +31,8 @@ logFormat: ""
 # waits, which also prevents duplicate addresses after a disk rollback or the return of a removed node.
 ipamRecovery: ""
 
-# Also encrypt pod-to-node and node-to-node traffic, except SSH and the control plane's standard ports. If the API server runs
-# on a node at a port other than 6443 or 16443, add that port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
+# Also encrypt pod-to-node and node-to-node traffic, except SSH, HTTPS (443, 8443) and the control plane's ports. If kubelets
+# reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.

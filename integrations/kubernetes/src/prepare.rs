@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Node, Secret as SecretObject};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client};
@@ -35,6 +36,9 @@ pub(crate) const CACHED_REVISION: &str = "cached-settings";
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// API server ports that `meshd` exempts from node encryption by default.
+const USUAL_API_PORTS: [u16; 3] = [443, 6443, 8443];
+
 /// The result of a run, cached for starts during an API server outage.
 #[derive(Serialize, Deserialize)]
 struct Prepared {
@@ -58,6 +62,7 @@ struct Settings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ipam_range: Vec<IpNet>,
     ip_family: Option<Family>,
+    node_encryption_api_port: Option<u16>,
     #[serde(flatten)]
     joined: Option<Joined>,
 }
@@ -138,6 +143,7 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
         service_range,
         ipam_range: invitation.map_or(network.ranges, |invitation| invitation.ranges.clone()),
         ip_family: network.family,
+        node_encryption_api_port: unusual_api_port(client).await?,
         // After all requests, so that an outage leaves the files that the cached settings refer to.
         secret_file: write_secrets(&secrets, &args.state_dir)?,
         joined: secrets.invitation.map(Joined::from),
@@ -182,6 +188,17 @@ fn cluster_name(uid: &str) -> String {
     format!("k8s-{}", uid.split('-').next().unwrap_or_default())
 }
 
+/// The port behind the Service `kubernetes`, if node encryption has to be told to exempt it.
+async fn unusual_api_port(client: Client) -> Result<Option<u16>, ClusterError> {
+    let slices = Api::<DynamicObject>::namespaced_with(client, "default", &ApiResource::erase::<EndpointSlice>(&()));
+    // The role allows `list` but not `get`.
+    let list = slices.list(&ListParams::default().fields("metadata.name=kubernetes")).await;
+    let list = list.map_err(ClusterError::request("list the API server's EndpointSlice"))?;
+    let port = list.iter().find_map(|slice| u16::deserialize(&slice.data["ports"][0]["port"]).ok());
+    // meshd rejects the ports that routing rules cannot match.
+    Ok(port.filter(|port| (1..u16::MAX).contains(port) && !USUAL_API_PORTS.contains(port)))
+}
+
 /// The Service CIDRs, or only the API server's Service IP on versions without ServiceCIDR objects.
 async fn service_ranges(client: Client) -> Result<Vec<String>, ClusterError> {
     // Untyped, because the server accepts status conditions that the typed form rejects.
@@ -215,6 +232,7 @@ mod tests {
             secret_file: vec!["/s".into()],
             ipam_range: Vec::new(),
             ip_family: None,
+            node_encryption_api_port: None,
             joined: None,
         };
         let text = toml::to_string(&settings).unwrap();

@@ -5,9 +5,9 @@ use clap::builder::BoolishValueParser;
 
 use super::{ConfigError, help};
 
-/// SSH, etcd, the API server, RKE2's supervisor, the kubelet and MicroK8s's equivalents. They have their own encryption,
-/// and a node needs them to start or repair `meshd`.
-const DEFAULT_EXEMPT_PORTS: [u16; 9] = [22, 2379, 2380, 6443, 9345, 10250, 16443, 19001, 25000];
+/// SSH, etcd, the API server's usual ports, RKE2's supervisor, the kubelet and MicroK8s's equivalents. They have their own
+/// encryption, and a node needs them to start or repair `meshd`.
+const DEFAULT_EXEMPT_PORTS: [u16; 11] = [22, 443, 2379, 2380, 6443, 8443, 9345, 10250, 16443, 19001, 25000];
 
 /// Each port adds two routing rules per family, which the kernel evaluates in sequence.
 const MAX_EXEMPT_PORTS: usize = 32;
@@ -20,9 +20,14 @@ pub(crate) struct NodeEncryption {
     #[arg(long, env = "MESHD_NODE_ENCRYPTION", value_parser = BoolishValueParser::new())]
     node_encryption: bool,
 
-    /// Exempt a port (8443, 51820/udp) from node encryption, besides SSH and Kubernetes' control plane; repeatable
+    /// Exempt a port (5000, 51820/udp) from node encryption, besides SSH, HTTPS and Kubernetes' control plane; repeatable
     #[arg(long, env = "MESHD_NODE_ENCRYPTION_EXEMPT", value_name = "PORT", value_delimiter = ',', value_parser = port)]
     node_encryption_exempt: Vec<ExemptPort>,
+
+    /// Also exempt this port of the Kubernetes API server; mesh-cluster detects it
+    // A separate setting, so that a list from the environment does not replace the detected port.
+    #[arg(long, env = "MESHD_NODE_ENCRYPTION_API_PORT", value_name = "PORT", value_parser = port)]
+    node_encryption_api_port: Option<ExemptPort>,
 }
 
 impl NodeEncryption {
@@ -39,7 +44,8 @@ impl NodeEncryption {
     /// The ports that stay outside the tunnel, including the mesh's own. `None` if node encryption is off.
     pub(crate) fn exempt_ports(&self, mesh_ports: [u16; 2]) -> Option<Vec<ExemptPort>> {
         let (mesh, defaults) = (mesh_ports.map(ExemptPort::udp), DEFAULT_EXEMPT_PORTS.map(ExemptPort::tcp));
-        self.node_encryption.then(|| [&mesh[..], &defaults, &self.node_encryption_exempt].concat())
+        let api_server = self.node_encryption_api_port.as_slice();
+        self.node_encryption.then(|| [&mesh[..], &defaults, api_server, &self.node_encryption_exempt].concat())
     }
 }
 
@@ -80,11 +86,14 @@ mod tests {
     fn configured_exemptions_add_to_the_defaults() {
         let parse = |text: &str| meshwork_settings::from_toml::<Settings>(text).map(|all| all.host.node_encryption);
         assert_eq!(parse("").unwrap().exempt_ports([1, 2]), None);
-        let mut settings = parse("node-encryption = true\nnode-encryption-exempt = [8443, '53/UDP']").unwrap();
+        let mut settings =
+            parse("node-encryption = true\nnode-encryption-api-port = 7443\nnode-encryption-exempt = [5000, '53/UDP']")
+                .unwrap();
         let ports = settings.exempt_ports([1, 2]).unwrap();
-        for port in [ExemptPort::udp(1), ExemptPort::tcp(22), ExemptPort::tcp(8443), ExemptPort::udp(53)] {
+        for port in [22, 443, 8443, 7443, 5000].map(ExemptPort::tcp).into_iter().chain([1, 53].map(ExemptPort::udp)) {
             assert!(ports.contains(&port), "{port:?}");
         }
+        assert!(!ports.contains(&ExemptPort::tcp(80)) && !ports.contains(&ExemptPort::udp(443)));
         assert!(["0", "65535", "ssh", "22/icmp", ""].iter().all(|text| port(text).is_err()));
         settings.node_encryption_exempt.resize(MAX_EXEMPT_PORTS + 1, ports[0]);
         assert!(settings.validate().is_err());

@@ -71,11 +71,31 @@ fn a_new_mesh_adopts_the_pod_cidr_and_an_existing_one_keeps_its_range() {
     reset(json!({}));
     api.apply(&config_map("meshwork", &json!({ "MESHD_IPAM_RANGE": "10.48.0.0/12" }))).unwrap();
     assert_eq!(prepare(host, "late"), r#"ip-family = "ipv4""#, "an explicit range");
+
+    an_unusual_api_server_port_is_exempt_from_node_encryption(host, &api);
+}
+
+fn an_unusual_api_server_port_is_exempt_from_node_encryption(host: &Host, api: &ApiServer) {
+    for (port, expected) in [(7443, Some("node-encryption-api-port = 7443")), (6443, None)] {
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": { "name": "kubernetes", "namespace": "default" },
+            "addressType": "IPv4", "endpoints": [], "ports": [{ "name": "https", "port": port }],
+        });
+        api.apply(&slice).unwrap();
+        prepare(host, "late");
+        let settings = fs::read_to_string(host.directory().join("late/node.toml")).unwrap();
+        assert_eq!(settings.lines().find(|line| line.starts_with("node-encryption")), expected);
+    }
 }
 
 /// Starts an API server with the Service range of k3s, and applies the manifest.
 fn install(host: &Host) -> ApiServer {
-    let flags = [WITHOUT_ACCOUNTS, "--authorization-mode=RBAC", "--service-cluster-ip-range=10.43.0.0/16"];
+    let flags = [
+        WITHOUT_ACCOUNTS,
+        "--authorization-mode=RBAC",
+        "--service-cluster-ip-range=10.43.0.0/16",
+        "--endpoint-reconciler-type=none",
+    ];
     let (token, address) = ("node,system:serviceaccount:kube-system:meshwork,node\n", host.underlay()[0].to_string());
     let api = ApiServer::start_at(host.namespace(), &host.directory(), &address, &flags.map(str::to_owned), token);
     api.kubeconfig_in(&host.directory(), "node");
