@@ -14,6 +14,9 @@ use super::kernel::node_traffic::NodeTraffic;
 use crate::config::{Config, ExemptPort};
 use crate::membership::{MAX_ENDPOINTS, Mesh, OwnedStore, StoreWriter};
 
+/// The number of peers that a fault names. It has no total, which would cause an event at every step of a rollout.
+const MAX_NAMED_PEERS: usize = 3;
+
 pub(crate) struct NodeAddresses {
     enabled: bool,
     /// `None` without node encryption.
@@ -21,8 +24,10 @@ pub(crate) struct NodeAddresses {
     /// Includes this node's record.
     records: BTreeMap<PeerId, HostRecord>,
     has_synced: bool,
-    /// The peers and addresses last reported as lacking node encryption.
-    uncovered: Vec<String>,
+    /// The peers of this cluster that node encryption does not cover.
+    uncovered: Vec<PeerId>,
+    /// The duplicate addresses that were last logged.
+    duplicates: Vec<IpAddr>,
 }
 
 impl OwnedStore for Hosts {
@@ -32,7 +37,14 @@ impl OwnedStore for Hosts {
 impl NodeAddresses {
     pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
         let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
-        Self { enabled, exempt_ports, records: BTreeMap::new(), has_synced: false, uncovered: Vec::new() }
+        Self {
+            enabled,
+            exempt_ports,
+            records: BTreeMap::new(),
+            has_synced: false,
+            uncovered: Vec::new(),
+            duplicates: Vec::new(),
+        }
     }
 
     pub(crate) fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, addresses: &[IpAddr]) {
@@ -81,7 +93,7 @@ impl NodeAddresses {
             }
             record.addresses.iter().for_each(|address| claims.entry(*address).or_default().push(node));
         }
-        let mut uncovered = Vec::new();
+        let mut duplicates = Vec::new();
         for (address, mut nodes) in claims {
             nodes.dedup();
             // A floating or reassigned address follows the live node. An undisputed one stays with a dead node.
@@ -91,21 +103,37 @@ impl NodeAddresses {
             if let [node] = nodes[..] {
                 traffic.peers.get_mut(&node).map_or(&mut traffic.sources, |peer| &mut peer.addresses).push(address);
             } else {
-                uncovered.push(address.to_string());
+                duplicates.push(address);
             }
         }
         if own.encrypts && self.has_synced {
             let peers = mesh.active().map(|member| member.id).filter(|peer| !mesh.is_in_other_cluster(*peer));
-            uncovered.extend(peers.filter(|peer| !traffic.encrypts_to(*peer)).map(|peer| mesh.label(peer)));
-            if uncovered.iter().any(|name| !self.uncovered.contains(name)) {
+            self.uncovered = peers.filter(|peer| !traffic.encrypts_to(*peer)).collect();
+            if duplicates.iter().any(|address| !self.duplicates.contains(address)) {
                 tracing::warn!(
-                    ?uncovered,
-                    "node encryption does not cover these nodes or addresses; give every node --node-encryption and a unique address"
+                    ?duplicates,
+                    "node encryption does not cover addresses that several nodes have; make them unique"
                 );
             }
-            self.uncovered = uncovered;
+            self.duplicates = duplicates;
         }
         Some(traffic)
+    }
+
+    /// Names the live peers that node encryption does not cover.
+    pub(crate) fn fault(&self, mesh: &Mesh) -> Option<String> {
+        // A peer without a record is still joining.
+        let is_live = |peer: &PeerId| !mesh.is_dead_or_unknown(*peer) && mesh.record(*peer).is_some();
+        let mut live = self.uncovered.iter().copied().filter(is_live);
+        let names: Vec<String> = live.by_ref().take(MAX_NAMED_PEERS).map(|peer| mesh.label(peer)).collect();
+        let others = if live.next().is_some() { " and others" } else { "" };
+        (!names.is_empty()).then(|| {
+            format!(
+                "cannot encrypt traffic to the host addresses of {}{others}: node encryption is off there, or the nodes \
+                 have no unique addresses of the same IP family; give every node --node-encryption and a unique address",
+                names.join(", ")
+            )
+        })
     }
 }
 
@@ -123,6 +151,26 @@ fn is_host_address(config: &Config, address: IpAddr) -> bool {
 mod tests {
     use super::*;
     use crate::testing::{Fixture, host_address};
+
+    #[test]
+    fn a_live_peer_without_node_encryption_is_a_fault() {
+        let mut net = Fixture::new(&[]);
+        let mut nodes = NodeAddresses::new(net.mesh.config(), Some(Vec::new()));
+        let peer = net.join(2, &[]);
+        net.join(3, &["--cluster", "east"]);
+        net.mesh.neighbour_synced();
+        nodes.publish(net.now, &mut net.mesh.writer(), &[host_address(1)]);
+        for (address, encrypts, is_covered) in [(2, true, true), (1, true, false), (2, false, false)] {
+            net.publish::<Hosts>(peer, &(), &HostRecord { addresses: vec![host_address(address)], encrypts });
+            nodes.reload(&net.mesh, peer);
+            nodes.desired(&net.mesh);
+            let names_peer = nodes.fault(&net.mesh).map(|fault| fault.contains(&net.mesh.label(peer)));
+            assert_eq!(names_peer, (!is_covered).then_some(true), "{address} {encrypts}");
+        }
+        net.unlink(peer);
+        net.run(120);
+        assert_eq!(nodes.fault(&net.mesh), None);
+    }
 
     #[test]
     fn only_unique_host_addresses_of_this_cluster_are_carried() {

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use meshwork_api::model::Status;
 use meshwork_lab::sequenced::flow_while;
 use meshwork_lab::{Capture, Host, Lab, Namespace, Ping};
 
@@ -123,7 +124,7 @@ fn host_addresses_do_not_displace_pod_routes_in_a_takeover() {
 
 #[test]
 fn node_encryption_fails_closed_without_locking_the_node_out() {
-    let lab = lab("nodecrypt", &["--node-encryption", "--node-encryption-exempt", "8443"]);
+    let lab = lab("nodecrypt", &["--node-encryption", "--node-encryption-exempt", "5000"]);
     let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
     let pod = h1.pod("a").unwrap();
     wait_for_routes(&lab, "6784", "meshwork0");
@@ -139,7 +140,7 @@ fn node_encryption_fails_closed_without_locking_the_node_out() {
                     assert_eq!(udp(client, server, SECRET), None);
                 }
             }
-            for (client, server, port) in [(n2, n1, 22), (n1, n2, 6443), (n2, n1, 8443), (n3, n1, 80), (n1, n3, 80)] {
+            for (client, server, port) in [(n2, n1, 22), (n1, n2, 6443), (n2, n1, 5000), (n3, n1, 80), (n1, n3, 80)] {
                 wait_until("exempt traffic", || tcp(client.0, server, port, PUBLIC) == Some(client.1));
             }
         }
@@ -151,7 +152,12 @@ fn node_encryption_fails_closed_without_locking_the_node_out() {
     check(false);
     h1.start().unwrap();
     check(true);
-    wait_until_healthy(h1);
+    wait_until("a ready node whose only fault names h3", || {
+        let Ok(Status { ready, reasons, .. }) = h1.get("/v1/status") else { return false };
+        ready && matches!(&reasons[..], [reason] if reason.contains("(h3): node encryption is off"))
+    });
+    assert_eq!(h1.exec(["curl", "-s", "http://127.0.0.1:6782/readyz"]).unwrap(), "ready\n");
+    wait_until_healthy(h3);
     h1.kill().unwrap();
     h1.exec(["ip", "link", "delete", "meshwork0"]).unwrap();
     check(false);
