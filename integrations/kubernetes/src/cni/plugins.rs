@@ -18,8 +18,9 @@ use tokio::time::timeout;
 /// Standard plugins to chain, with their capabilities: host ports and bandwidth limits.
 pub(crate) const CHAINED: [(&str, &str); 2] = [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
 
-/// The versions of `mesh-cni`, in ascending order. 1.1.0 adds STATUS and GC.
-const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// The versions of `mesh-cni`, in ascending order.
+const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", WITH_STATUS_AND_GC];
+const WITH_STATUS_AND_GC: &str = "1.1.0";
 
 /// The highest version for runtimes that ignore `cniVersions`. It is also assumed for a plugin that cannot be queried.
 const BASELINE: &str = "1.0.0";
@@ -73,8 +74,20 @@ impl Plugins {
         self.0.as_ref().is_some_and(|plugins| plugins.contains_key(name))
     }
 
-    pub(crate) fn warning(&self) -> Option<&'static str> {
-        (self.0.is_some() && !self.has("portmap")).then_some(NO_PORTMAP)
+    /// The features that missing or outdated plugins disable.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let is_outdated = |plugin: &Plugin| !plugin.versions.iter().any(|version| version == WITH_STATUS_AND_GC);
+        let outdated: Vec<&str> =
+            self.0.as_ref()?.iter().filter(|(_, plugin)| is_outdated(plugin)).map(|(name, _)| *name).collect();
+        let mut warnings = Vec::from_iter((!self.has("portmap")).then(|| NO_PORTMAP.to_owned()));
+        if !outdated.is_empty() {
+            warnings.push(format!(
+                "the runtime cannot call CNI STATUS and GC because version {WITH_STATUS_AND_GC} is not offered by {}; \
+                 upgrade the node's standard CNI plugins",
+                outdated.join(" and ")
+            ));
+        }
+        (!warnings.is_empty()).then(|| warnings.join(". Also, "))
     }
 
     /// Writes the versions that all plugins support into a configuration list.
@@ -112,6 +125,7 @@ mod tests {
         let (_context, mut plugins) = (runtime.enter(), Plugins::default());
         for (name, supported, fallback, offered) in [
             ("bandwidth", json!(["0.4.0", "1.0.0", "1.1.0", "2.0.0"]), "1.0.0", json!(["0.4.0", "1.0.0", "1.1.0"])),
+            ("portmap", json!(["1.0.0", "1.1.0"]), "1.0.0", json!(["1.0.0", "1.1.0"])),
             ("portmap", json!(["0.4.0", "1.0.0"]), "1.0.0", json!(["0.4.0", "1.0.0"])),
             ("portmap", json!(["0.3.1", "0.4.0"]), "0.4.0", json!(["0.4.0"])),
             ("portmap", json!("invalid"), "1.0.0", json!(["1.0.0"])),
@@ -122,7 +136,13 @@ mod tests {
             let mut list = json!({});
             plugins.set_versions(&mut list);
             assert_eq!(list, json!({ "cniVersion": fallback, "cniVersions": offered }));
-            assert_eq!(plugins.warning().is_none(), name == "portmap");
+            let warning = plugins.warning().unwrap_or_default();
+            assert_eq!(warning.contains(NO_PORTMAP), name != "portmap");
+            assert_eq!(
+                warning.contains("not offered by portmap;"),
+                !offered.to_string().contains("1.1.0"),
+                "{warning}"
+            );
         }
     }
 }

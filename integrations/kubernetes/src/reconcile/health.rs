@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kube::Client;
 use meshwork_kubernetes::{Health, Monitor};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
@@ -21,7 +22,14 @@ const OUTDATED_SETTINGS: &str =
     "meshd started with cached settings, and the Secret or the Node has changed since; delete this node's meshwork pod";
 
 /// Never returns.
-pub(super) async fn report(client: Client, monitor: Monitor, place: NodeArgs, cni: CniDirectories, socket: PathBuf) {
+pub(super) async fn report(
+    client: Client,
+    monitor: Monitor,
+    place: NodeArgs,
+    cni: CniDirectories,
+    socket: PathBuf,
+    cni_fault: watch::Receiver<Option<String>>,
+) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
     let (mut outdated, mut has_reported) = (None, false);
     loop {
@@ -34,6 +42,7 @@ pub(super) async fn report(client: Client, monitor: Monitor, place: NodeArgs, cn
             health.faults.push(OUTDATED_SETTINGS.to_owned());
             health.blocks_rollout = true;
         }
+        health.faults.extend(cni_fault.borrow().clone());
         health.faults.extend(conflicting_config(&cni));
         let has_faults = health.blocks_rollout || !health.faults.is_empty();
         let written = match (has_faults, has_reported) {

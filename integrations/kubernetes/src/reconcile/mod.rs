@@ -3,7 +3,7 @@
 //! Each pass compares the watched Nodes with the daemon's status. Only retry schedules carry over between passes. While either
 //! side is unreachable, its last known state applies.
 //!
-//! - [`health`]: reports failing watches to the daemon
+//! - [`health`]: reports failing watches and CNI faults to the daemon
 //! - [`condition`]: maintains the Node's `NetworkUnavailable` condition
 //! - [`nodes`]: selects dial targets and peers to remove
 //! - [`report`]: publishes the daemon's status as that condition and as events
@@ -24,7 +24,7 @@ use meshwork_api::model::{ConnectionState, Lease, Leases, PeerState, Peers, Remo
 use meshwork_kubernetes::{Demand, Monitor, ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
@@ -88,9 +88,17 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
     let (listener, demand) = (known.clone(), Demand::default());
     let watch = Watch::new(nodes.clone()).fields(&["metadata.uid", "status.addresses"]).heartbeat().monitored(&monitor);
     meshwork_supervisor::spawn("Node watch", watch.run_on_demand(demand.clone(), move |event| listener.apply(event)));
+    let (cni_fault, latest_cni_fault) = watch::channel(None);
     meshwork_supervisor::spawn(
         "health report",
-        health::report(client.clone(), monitor.clone(), args.place.clone(), args.runtime.clone(), args.socket.clone()),
+        health::report(
+            client.clone(),
+            monitor.clone(),
+            args.place.clone(),
+            args.runtime.clone(),
+            args.socket.clone(),
+            latest_cni_fault,
+        ),
     );
     let (mut terminated, mut reporter) =
         (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
@@ -107,6 +115,7 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         demand,
         refreshed_at: Instant::now(),
         plugins: Plugins::default(),
+        cni_fault,
     };
     loop {
         // The daemon client and file I/O block.
@@ -186,6 +195,8 @@ struct Reconciler {
     demand: Demand,
     refreshed_at: Instant,
     plugins: Plugins,
+    /// Why the CNI configuration could not be written.
+    cni_fault: watch::Sender<Option<String>>,
 }
 
 impl Reconciler {
@@ -209,14 +220,27 @@ impl Reconciler {
             quarantined.extend(leases.into_iter().filter(|lease| lease.lost_to.is_some()));
         }
         if status.ready {
-            self.plugins.scan(&self.args.runtime.plugins);
-            match network::install(&self.args.runtime, &self.args.socket, &self.plugins) {
-                Ok(true) => tracing::info!("installed the CNI configuration"),
-                Ok(false) => {}
-                Err(error) => tracing::error!(%error, "failed to install the CNI configuration"),
-            }
+            self.install_cni_config();
         }
         PassResult { status: Ok(status), gone, quarantined }
+    }
+
+    fn install_cni_config(&mut self) {
+        self.plugins.scan(&self.args.runtime.plugins);
+        let installed = network::install(&self.args.runtime, &self.args.socket, &self.plugins);
+        if matches!(installed, Ok(true)) {
+            tracing::info!("installed the CNI configuration");
+        }
+        let fault = installed.err().map(|error| {
+            format!(
+                "cannot write the CNI configuration {error}; make the directory writable, or correct the chart's cni.confDir"
+            )
+        });
+        if self.cni_fault.send_replace(fault.clone()) != fault
+            && let Some(fault) = fault
+        {
+            tracing::error!("{fault}");
+        }
     }
 
     /// Sets a few Nodes as dial targets. The daemon discovers the rest.

@@ -28,7 +28,7 @@ pub(super) struct Reporter {
     node: String,
     recorder: Recorder,
     /// The last published warning about the node's CNI plugins.
-    cni_warning: Option<&'static str>,
+    cni_warning: Option<String>,
     /// When the daemon became unready.
     unready: Option<Instant>,
     reasons: BTreeSet<String>,
@@ -54,7 +54,7 @@ impl Reporter {
     }
 
     /// Publishes the daemon's status.
-    pub(super) async fn report(&mut self, status: Result<Status, ClientError>, cni_warning: Option<&'static str>) {
+    pub(super) async fn report(&mut self, status: Result<Status, ClientError>, cni_warning: Option<String>) {
         let (ready, reasons) = match status {
             Ok(status) => (status.ready, status.reasons),
             Err(error) => (false, vec![error.to_string()]),
@@ -66,7 +66,7 @@ impl Reporter {
         if in_grace_period {
             return;
         }
-        let message = match (ready, cni_warning) {
+        let message = match (ready, &cni_warning) {
             (true, None) => READY.to_owned(),
             (true, Some(warning)) => format!("{READY}, but {warning}"),
             (false, _) => reasons.first().cloned().unwrap_or_default(),
@@ -84,11 +84,11 @@ impl Reporter {
             self.warn("MeshworkUnhealthy", reason.clone(), &node).await;
         }
         self.reasons = reasons;
-        if std::mem::replace(&mut self.cni_warning, cni_warning) != cni_warning
+        if std::mem::replace(&mut self.cni_warning, cni_warning.clone()) != cni_warning
             && let Some(warning) = cni_warning
         {
             tracing::warn!("{warning}");
-            self.warn("MeshworkPluginMissing", warning.to_owned(), &node).await;
+            self.warn("MeshworkPluginMissing", warning, &node).await;
         }
     }
 

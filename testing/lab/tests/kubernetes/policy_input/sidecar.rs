@@ -16,6 +16,7 @@ pub(super) fn maintains_the_node(node: &Node<'_>) {
     wait_until("a report of the missing plugin", || condition(node)["message"].to_string().contains("portmap"));
     a_new_node_becomes_a_dial_target(node);
     a_runtime_calls_status(node);
+    an_unwritable_configuration_is_a_fault(node);
     another_network_is_a_fault_but_multus_is_not(node);
 
     wait_until("the report to be withdrawn", || !condition(node)["message"].to_string().contains("portmap"));
@@ -63,6 +64,18 @@ fn a_runtime_calls_status(Node { host, .. }: &Node<'_>) {
     symlink(Binaries::find().unwrap().mesh_cni, directory.join("mesh-cni")).unwrap();
     let with_plugin = status.output().unwrap();
     assert!(with_plugin.status.success(), "{with_plugin:?}");
+}
+
+fn an_unwritable_configuration_is_a_fault(node: &Node<'_>) {
+    // Permissions do not stop root, but a directory in place of the temporary file does.
+    let [list, obstacle] =
+        ["10-meshwork.conflist", ".10-meshwork.conflist.new"].map(|name| node.host.directory().join("cni").join(name));
+    fs::create_dir(&obstacle).unwrap();
+    fs::remove_file(&list).unwrap();
+    node.wait_for_status(&["mesh-cluster:"], "cannot write the CNI configuration");
+    fs::remove_dir(obstacle).unwrap();
+    node.wait_for_status(&[], "");
+    assert!(list.exists());
 }
 
 fn another_network_is_a_fault_but_multus_is_not(node: &Node<'_>) {
