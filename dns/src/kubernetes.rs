@@ -56,7 +56,7 @@ pub(crate) async fn maintain(
         }
         ControlFlow::Continue(())
     };
-    let namespaces = decoded(|event: WatchEvent<Namespace>| {
+    let namespaces = decoded("namespaces", monitor, |event: WatchEvent<Namespace>| {
         match event {
             WatchEvent::Put(namespace) => put_namespace(book, namespace.metadata.name.as_deref(), true),
             WatchEvent::Gone(key) => put_namespace(book, Some(&key.name), false),
@@ -64,7 +64,7 @@ pub(crate) async fn maintain(
         }
         ControlFlow::Continue(())
     });
-    let services = decoded(|event: WatchEvent<ServiceObject>| {
+    let services = decoded("services", monitor, |event: WatchEvent<ServiceObject>| {
         match event {
             WatchEvent::Put(object) => {
                 let (key, service) = (key_of(&object.metadata.namespace, &object.metadata.name), service(&object));
@@ -83,7 +83,7 @@ pub(crate) async fn maintain(
     });
     // A deletion event has only the slice's name, so remember each slice's Service.
     let mut owners = BTreeMap::<ObjectKey, ServiceKey>::new();
-    let slices = decoded(|event: WatchEvent<EndpointSlice>| {
+    let slices = decoded("endpointslices", monitor, |event: WatchEvent<EndpointSlice>| {
         let (key, now) = match event {
             WatchEvent::Put(object) => (ObjectKey::of(&object), owner(&object).map(|owner| (owner, slice(object)))),
             WatchEvent::Gone(key) => (key, None),

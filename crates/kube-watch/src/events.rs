@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::stream::{Event, Sink};
-use crate::{Definitions, Watch};
+use crate::{Definitions, Monitor, Watch};
 
 /// Identifies an object within its kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,18 +69,29 @@ where
     Watch::new(api).named(kind).labels(selector).run(listener).await;
 }
 
-/// Adapts a listener to JSON objects. An object that cannot be decoded is logged, and its previous version stays in use.
-pub fn decoded<K: DeserializeOwned>(mut listener: impl Listener<K>) -> impl Listener<Value> {
+/// Adapts a listener to JSON objects. An object that cannot be decoded is a fault in `monitor` until it is corrected or
+/// deleted, and its previous version stays in use. It does not block a rollout, because any tenant could have written it.
+pub fn decoded<K: DeserializeOwned, L: Listener<K>>(
+    kind: &str,
+    monitor: &Monitor,
+    mut listener: L,
+) -> impl Listener<Value> + use<K, L> {
+    let errors = monitor.decode_errors(kind);
     move |event: WatchEvent<Value>| match event {
-        WatchEvent::Put(object) => match K::deserialize(&object) {
-            Ok(object) => listener(WatchEvent::Put(object)),
+        WatchEvent::Put(json) => match K::deserialize(&json) {
+            Ok(object) => {
+                errors.remove(ObjectKey::of_json(&json));
+                listener(WatchEvent::Put(object))
+            }
             Err(error) => {
-                let (ObjectKey { namespace, name }, kind) = (ObjectKey::of_json(&object), std::any::type_name::<K>());
-                tracing::warn!(%error, kind, namespace, name, "ignoring a Kubernetes object that cannot be decoded");
+                errors.insert(ObjectKey::of_json(&json), &error);
                 ControlFlow::Continue(())
             }
         },
-        WatchEvent::Gone(key) => listener(WatchEvent::Gone(key)),
+        WatchEvent::Gone(key) => {
+            errors.remove(key.clone());
+            listener(WatchEvent::Gone(key))
+        }
         WatchEvent::Listed => listener(WatchEvent::Listed),
     }
 }
@@ -116,7 +127,7 @@ mod tests {
     #[test]
     fn a_list_removes_deleted_objects_and_skips_undecodable_ones() {
         let mut seen = Vec::new();
-        let mut sink = tracked(decoded(|event: WatchEvent<Namespace>| {
+        let mut sink = tracked(decoded("namespaces", &Monitor::default(), |event: WatchEvent<Namespace>| {
             seen.push(match event {
                 WatchEvent::Put(object) => format!("put {}", object.name_any()),
                 WatchEvent::Gone(key) => format!("gone {}", key.name),
@@ -134,5 +145,24 @@ mod tests {
         }
         drop(sink);
         assert_eq!(seen, ["put one", "put two", "listed", "put three", "gone one", "listed"]);
+    }
+
+    #[test]
+    fn an_undecodable_object_is_a_fault_that_does_not_block_a_rollout() {
+        let monitor = Monitor::default();
+        monitor.register("namespaces").succeed();
+        let mut listener = decoded("namespaces", &monitor, |_: WatchEvent<Namespace>| ControlFlow::Continue(()));
+        let good = json!({ "metadata": { "name": "shop" } });
+        let bad = || WatchEvent::Put(json!({ "metadata": { "name": "shop" }, "spec": "x".repeat(100_000) }));
+        for repair in [WatchEvent::Gone(ObjectKey::of_json(&good)), WatchEvent::Put(good)] {
+            assert!(listener(bad()).is_continue());
+            let health = monitor.health();
+            assert!(!health.blocks_rollout);
+            assert!(health.faults[0].contains("namespaces shop") && health.faults[0].len() < 1000, "{health:?}");
+            assert!(listener(repair).is_continue() && monitor.health().faults.is_empty());
+        }
+        assert!(listener(bad()).is_continue());
+        drop(listener);
+        assert!(monitor.health().faults.is_empty());
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::stream::{FORBIDDEN, Failure};
-use crate::{Connection, Server};
+use crate::{Connection, ObjectKey, Server};
 
 /// Shorter failures are not reported, so that a failover between API servers raises no alarm.
 const FAILURE_GRACE: Duration = Duration::from_secs(4);
@@ -22,6 +22,9 @@ const INITIAL_LIST_GRACE: Duration = Duration::from_secs(15);
 /// An older report was left by a sidecar that has stopped.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 const MAX_REPORT_BYTES: u64 = 16 * 1024;
+
+/// A decoding error can quote a value of any size.
+const MAX_CAUSE_CHARS: usize = 200;
 
 /// The state of a component's watches.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -69,6 +72,8 @@ struct State {
     has_synced: bool,
     next_id: u64,
     watches: BTreeMap<u64, Option<Problem>>,
+    /// The fault of each object that cannot be decoded, by listener.
+    undecodable: BTreeMap<(u64, ObjectKey), String>,
 }
 
 struct Problem {
@@ -125,8 +130,12 @@ impl Monitor {
                 };
                 format!("cannot watch {kinds}{effect}: {cause}; {remedy} {}", state.server)
             });
-        let faults = [state.config_fault.clone(), state.cache_fault.clone(), failing].into_iter().flatten().collect();
-        Health { faults, blocks_rollout: !state.has_synced }
+        let undecodable = state.undecodable.values().next().map(|first| match state.undecodable.len() {
+            1 => first.clone(),
+            count => format!("{first} (the log names all {count} such objects)"),
+        });
+        let faults = [state.config_fault.clone(), state.cache_fault.clone(), failing, undecodable];
+        Health { faults: faults.into_iter().flatten().collect(), blocks_rollout: !state.has_synced }
     }
 
     /// Whether any watch is working.
@@ -152,6 +161,12 @@ impl Monitor {
         let (id, report_at) = (state.next_id, Instant::now() + INITIAL_LIST_GRACE);
         state.watches.insert(id, Some(Problem { kind: kind.to_owned(), report_at, cause: None, remedy: CHECK_SERVER }));
         Registration { monitor: self.clone(), id, kind: kind.to_owned() }
+    }
+
+    pub(crate) fn decode_errors(&self, kind: &str) -> DecodeErrors {
+        let mut state = self.state();
+        state.next_id += 1;
+        DecodeErrors { monitor: self.clone(), id: state.next_id, kind: kind.to_owned() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -197,6 +212,35 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.monitor.state().watches.remove(&self.id);
+    }
+}
+
+/// One listener's undecodable objects in a monitor, removed on drop.
+pub(crate) struct DecodeErrors {
+    monitor: Monitor,
+    id: u64,
+    kind: String,
+}
+
+impl DecodeErrors {
+    pub(crate) fn insert(&self, key: ObjectKey, error: &serde_json::Error) {
+        let name =
+            key.namespace.as_ref().map_or_else(|| key.name.clone(), |namespace| format!("{namespace}/{}", key.name));
+        let cause: String = error.to_string().chars().take(MAX_CAUSE_CHARS).collect();
+        let fault =
+            format!("cannot decode {} {name}, so its changes are ignored: {cause}; correct or delete it", self.kind);
+        tracing::warn!("{fault}");
+        self.monitor.state().undecodable.insert((self.id, key), fault);
+    }
+
+    pub(crate) fn remove(&self, key: ObjectKey) {
+        self.monitor.state().undecodable.remove(&(self.id, key));
+    }
+}
+
+impl Drop for DecodeErrors {
+    fn drop(&mut self) {
+        self.monitor.state().undecodable.retain(|(id, _), _| *id != self.id);
     }
 }
 

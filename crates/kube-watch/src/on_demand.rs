@@ -72,7 +72,7 @@ impl Watch {
     /// second event as soon as the object is in `demand`. The collection must span all namespaces.
     pub async fn run_on_demand<K: DeserializeOwned>(mut self, demand: Demand, listener: impl Listener<K>) {
         self.query.whole_objects = WholeObjects::InLists;
-        let listener = Mutex::new(decoded(listener));
+        let listener = Mutex::new(decoded(&self.name, &self.monitor, listener));
         let watch = self.clone().feed(tracked(|event| {
             demand.record(&event);
             lock(&listener)(event)

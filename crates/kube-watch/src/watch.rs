@@ -139,7 +139,8 @@ impl Watch {
 
     /// Reports all objects, then every change, until the listener breaks.
     pub async fn run<K: DeserializeOwned>(self, listener: impl Listener<K>) {
-        self.feed(tracked(decoded(listener))).await;
+        let listener = decoded(&self.name, &self.monitor, listener);
+        self.feed(tracked(listener)).await;
     }
 
     /// Returns the current objects instead of watching them.
