@@ -46,7 +46,7 @@ pub(crate) struct CacheEntry {
     pub(crate) answer: Arc<Answer>,
     pub(crate) zone: ZoneName,
     made: Instant,
-    life: Duration,
+    lifetime: Duration,
     /// The zone generation, for an answer from local zones.
     generation: Option<u64>,
     hits: u32,
@@ -68,7 +68,7 @@ impl Cache {
         slot.hits = slot.hits.saturating_add(1);
         let freshness = slot.freshness(now, generation)?;
         if matches!(freshness, Freshness::Prefetch(_)) {
-            slot.refresh_after = now + slot.life;
+            slot.refresh_after = now + slot.lifetime;
         }
         Some((slot, freshness))
     }
@@ -83,7 +83,7 @@ impl Cache {
             known.refresh_after = now + Duration::from_secs(STALE_TTL.into());
             return;
         }
-        let life = match answer.code {
+        let lifetime = match answer.code {
             _ if answer.is_failure() => FAILURE_TTL,
             ResponseCode::NoError if !answer.is_empty() => answer.ttl.unwrap_or(0).min(MAX_TTL),
             _ => answer.ttl.unwrap_or(0).min(MAX_NEGATIVE_TTL),
@@ -92,7 +92,7 @@ impl Cache {
             answer: Arc::clone(answer),
             zone,
             made: now,
-            life: Duration::from_secs(life.into()),
+            lifetime: Duration::from_secs(lifetime.into()),
             generation: is_ours(answer, zone).then_some(generation),
             hits: 0,
             refresh_after: now,
@@ -139,15 +139,15 @@ impl CacheEntry {
         let age = now.saturating_duration_since(self.made);
         if let Some(made) = self.generation {
             // Local answers are invalidated by any zone change, and are served with their full TTL.
-            return (made == generation && age < self.life).then_some(Freshness::Fresh(Ttl::Since(0)));
+            return (made == generation && age < self.lifetime).then_some(Freshness::Fresh(Ttl::Since(0)));
         }
         let since = Ttl::Since(age.as_secs() as u32);
-        if age < self.life {
-            let is_ending = age >= self.life * 9 / 10 && self.hits >= PREFETCH_HITS && now >= self.refresh_after;
+        if age < self.lifetime {
+            let is_ending = age >= self.lifetime * 9 / 10 && self.hits >= PREFETCH_HITS && now >= self.refresh_after;
             return Some(if is_ending { Freshness::Prefetch(since) } else { Freshness::Fresh(since) });
         }
-        let is_uncacheable_denial = self.life.is_zero() && self.answer.is_empty();
-        if age > self.life + MAX_STALE_AGE || self.answer.is_failure() || is_uncacheable_denial {
+        let is_uncacheable_denial = self.lifetime.is_zero() && self.answer.is_empty();
+        if age > self.lifetime + MAX_STALE_AGE || self.answer.is_failure() || is_uncacheable_denial {
             return None;
         }
         let ttl = Ttl::Fixed(STALE_TTL);

@@ -253,10 +253,10 @@ mod tests {
     fn unknown_or_unreachable_endpoints_are_reported() {
         let query = PolicyQuery::parse("shop/web", "shop/db", "80").unwrap();
         let mut world = World::default();
-        let told = |world: &World| query.answer(world, EvaluationMode::InForce).unwrap_err().to_string();
-        assert_eq!(told(&world), "pod shop/web not found");
+        let error = |world: &World| query.answer(world, EvaluationMode::InForce).unwrap_err().to_string();
+        assert_eq!(error(&world), "pod shop/web not found");
         world.pods.insert(query.from.clone(), crate::world::Pod::default());
         world.pods.insert(query.to.clone(), crate::world::Pod::default());
-        assert!(told(&world).starts_with("shop/web and shop/db have no address family"));
+        assert!(error(&world).starts_with("shop/web and shop/db have no address family"));
     }
 }

@@ -60,8 +60,8 @@ impl MeshNode {
     pub fn remote(node: &NodePods) -> Self {
         let mut remote: BTreeMap<String, RemotePod> = BTreeMap::new();
         for pod in &node.pods {
-            let told = RemotePod::told(pod, &node.node.nickname, &node.cluster);
-            remote.entry(pod.sandbox.clone()).or_insert_with(|| told.clone()).addresses.extend(told.addresses);
+            let found = RemotePod::told(pod, &node.node.nickname, &node.cluster);
+            remote.entry(pod.sandbox.clone()).or_insert_with(|| found.clone()).addresses.extend(found.addresses);
         }
         Self { remote, ..Self::default() }
     }

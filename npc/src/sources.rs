@@ -223,18 +223,18 @@ impl Sources {
 
     /// Recomputes one merged object.
     fn merge(&mut self, name: &ObjectName) {
-        let told = [&self.cluster, &self.files];
+        let declared = [&self.cluster, &self.files];
         match name {
             ObjectName::Namespace(name) => {
                 set(
                     &mut self.world.namespaces,
                     name,
-                    told.iter().find_map(|world| world.namespaces.get(name)).cloned(),
+                    declared.iter().find_map(|world| world.namespaces.get(name)).cloned(),
                 );
             }
             ObjectName::Node(name) => {
                 let in_mesh = || self.mesh.values().filter(|node| node.name == *name && !name.is_empty());
-                let known = told.iter().find_map(|world| world.nodes.get(name)).cloned();
+                let known = declared.iter().find_map(|world| world.nodes.get(name)).cloned();
                 let overlay: BTreeSet<IpAddr> = in_mesh().flat_map(|node| &node.addresses).copied().collect();
                 let host = known.as_ref().filter(|_| !overlay.is_empty()).map(|node| node.addresses.clone());
                 let node = known.or_else(|| in_mesh().next().map(|_| Node::default())).map(|mut node| {
@@ -245,7 +245,7 @@ impl Sources {
                 self.set_node_sources(name, host.map(|host| NodeSources { host, overlay }));
             }
             ObjectName::Policy(name) => {
-                let policy = told.iter().find_map(|world| world.policies.get(name)).map(|written| {
+                let policy = declared.iter().find_map(|world| world.policies.get(name)).map(|written| {
                     let mut effective = written.clone();
                     self.node_sources.values().for_each(|node| node.apply(written, &mut effective));
                     effective
@@ -282,14 +282,14 @@ impl Sources {
         });
         let is_of_files = listed.is_none() && self.files.pods.contains_key(name);
         let runs_on = listed.as_ref().and_then(|pod| pod.node.as_ref());
-        let mut told = listed.iter().chain(self.files.pods.get(name));
-        let mut pods: Vec<Pod> = told.next().cloned().into_iter().collect();
+        let mut declared = listed.iter().chain(self.files.pods.get(name));
+        let mut pods: Vec<Pod> = declared.next().cloned().into_iter().collect();
         let is_told = !pods.is_empty();
         let in_mesh = |here: bool| {
             let nodes = self.mesh.values().filter(move |node| node.here.is_some() == here);
             nodes.filter(move |node| runs_on.is_none_or(|its| *its == node.name)).filter_map(|node| node.pods.get(name))
         };
-        for pod in told.chain(in_mesh(true)).chain(in_mesh(false)) {
+        for pod in declared.chain(in_mesh(true)).chain(in_mesh(false)) {
             match pods.iter_mut().find(|known| is_told || known.labels == pod.labels) {
                 // A host-network pod has only its node's addresses.
                 Some(known) if known.host_network => {}
@@ -412,11 +412,11 @@ mod tests {
             let pods = sources.world().pods.iter();
             pods.map(|(name, pod)| (name.to_string(), pod.labels["app"].clone())).collect::<Vec<_>>()
         };
-        let told = |name: &str, label: &str| (name.to_owned(), label.to_owned());
-        assert_eq!(labels(&sources), [told("shop/web", "web"), told("shop/web@2", "posing")]);
+        let entry = |name: &str, label: &str| (name.to_owned(), label.to_owned());
+        assert_eq!(labels(&sources), [entry("shop/web", "web"), entry("shop/web@2", "posing")]);
         assert!(sources.world().pods.values().all(|pod| pod.addresses.len() == 1));
         sources.put_mesh_nodes([("1".to_owned(), MeshNode::default())]);
-        assert_eq!(labels(&sources), [told("shop/web", "web")]);
+        assert_eq!(labels(&sources), [entry("shop/web", "web")]);
     }
 
     #[test]

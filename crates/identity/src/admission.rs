@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_common_secret_nobody_is_admitted() {
+    fn no_peer_is_admitted_without_a_common_secret() {
         assert_eq!(admit(&[1, 2], &[3, 4]), Err(Refused::WrongSecret));
     }
 
@@ -413,7 +413,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_bytes_admit_nobody(bytes in proptest::collection::vec(any::<u8>(), 0..200), framed: bool) {
+        fn random_bytes_admit_no_peer(bytes in proptest::collection::vec(any::<u8>(), 0..200), framed: bool) {
             let bytes = if framed { [&[frame::FORMAT, PROTOCOL as u8], &bytes[..]].concat() } else { bytes };
             let (near, far) = channels();
             prop_assert!(receive(&far, &bytes).is_err());

@@ -103,15 +103,7 @@ impl Server {
         }
     }
 
-    /// Creates a client without contacting the server.
-    ///
-    /// # Errors
-    /// The configuration is unusable.
-    pub async fn try_connect(&self) -> Result<Client, ServerError> {
-        Ok(self.open().await?.client)
-    }
-
-    /// Like [`Self::try_connect`], and identifies the cluster.
+    /// Creates a client without contacting the server, and identifies the cluster.
     ///
     /// # Errors
     /// The configuration is unusable.

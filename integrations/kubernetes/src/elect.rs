@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(
             evaluate(&held(&["node-a", "node-b"]), &other, "node-a"),
             Verdict::RemoveHolder,
-            "in the end nobody has it"
+            "no node has it in the end"
         );
         assert_eq!(evaluate(&held(&["node-a"]), &entry("r1", "b"), "node-b"), Verdict::AddHolder);
         assert_eq!(evaluate(&held(&["node-a"]), &entry("r1", "a"), "node-a"), Verdict::Keep);

@@ -129,7 +129,7 @@ mod tests {
 
         let mut emptied = object.clone();
         emptied.data.as_mut().unwrap().insert(USED.into(), ByteString(Vec::new()));
-        assert!(read(&emptied).is_err(), "somebody wrote nothing there by mistake");
+        assert!(read(&emptied).is_err(), "an empty value is a mistake");
 
         object.data.as_mut().unwrap().insert(ACCEPTED.into(), ByteString(other.to_hex().as_bytes().to_vec()));
         assert!(agree(read(&object).unwrap().unwrap(), Some(&other), file).is_ok(), "while two are accepted");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::diagnostic::{Diagnostic, Doubt, Severity};
+use super::diagnostic::{AffectedScope, Diagnostic, Severity};
 use super::recovery;
 use super::text::{self, Document};
 use crate::manifest::{Entry, Object, Validity, entries, join};
@@ -43,14 +43,14 @@ impl Contents {
         text::documents(&text::decode(bytes)).for_each(|document| contents.add(file, &document));
         if contents.diagnostics.len() > MAX_DIAGNOSTICS {
             let more = contents.diagnostics.drain(MAX_DIAGNOSTICS..).count();
-            let doubt = if contents.has_unreadable_part { Doubt::All } else { Doubt::None };
-            contents.diagnostics.push(Diagnostic::error(file, None, format!("{more} more problems"), doubt));
+            let affected = if contents.has_unreadable_part { AffectedScope::All } else { AffectedScope::None };
+            contents.diagnostics.push(Diagnostic::error(file, None, format!("{more} more problems"), affected));
         }
         contents
     }
 
     pub(super) fn unreadable(file: &Path, cause: &str) -> Self {
-        let diagnostic = Diagnostic::error(file, None, format!("cannot read: {cause}"), Doubt::All);
+        let diagnostic = Diagnostic::error(file, None, format!("cannot read: {cause}"), AffectedScope::All);
         Self { diagnostics: vec![diagnostic], has_unreadable_part: true, ..Self::default() }
     }
 
@@ -70,7 +70,7 @@ impl Contents {
         let entries = entries(&parsed.value, parsed.error.is_none());
         if let Some(error) = &parsed.error {
             let message = format!("syntax error: {}", error.message);
-            self.diagnostics.push(Diagnostic::error(file, Some(offset + error.line), message, Doubt::All));
+            self.diagnostics.push(Diagnostic::error(file, Some(offset + error.line), message, AffectedScope::All));
             self.has_unreadable_part = true;
         }
         self.report(file, document, &entries);
@@ -98,9 +98,9 @@ impl Contents {
         }
         let paths: Vec<String> = problems.iter().map(|(entry, error, _)| join(&entry.path, &error.path)).collect();
         for ((entry, error, severity), line) in problems.into_iter().zip(document.lines(&paths)) {
-            let doubt = match entry.validity {
-                Validity::Usable | Validity::InvalidSpec => Doubt::None,
-                Validity::Unreadable => entry.namespace.clone().map_or(Doubt::All, Doubt::Namespace),
+            let affected = match entry.validity {
+                Validity::Usable | Validity::InvalidSpec => AffectedScope::None,
+                Validity::Unreadable => entry.namespace.clone().map_or(AffectedScope::All, AffectedScope::Namespace),
             };
             let message = match &entry.object {
                 Some(object) => format!("{}: {error}", object.name()),
@@ -108,7 +108,7 @@ impl Contents {
                 None => format!("{} {}: {error}", entry.kind, entry.name),
             };
             self.diagnostics.push(match severity {
-                Severity::Error => Diagnostic::error(file, Some(line), message, doubt),
+                Severity::Error => Diagnostic::error(file, Some(line), message, affected),
                 Severity::Warning => Diagnostic::warning(file, Some(line), message),
             });
         }
@@ -149,7 +149,7 @@ impl Contents {
         );
         match self.diagnostics.iter_mut().rfind(|diagnostic| diagnostic.severity == Severity::Error) {
             Some(last) => last.message = format!("{} ({message})", last.message),
-            None => self.diagnostics.push(Diagnostic::error(file, None, message, Doubt::None)),
+            None => self.diagnostics.push(Diagnostic::error(file, None, message, AffectedScope::None)),
         }
         let names: BTreeSet<ObjectName> = kept.iter().map(|old| old.object.name()).collect();
         self.definitions.retain(|new| !names.contains(&new.object.name()));

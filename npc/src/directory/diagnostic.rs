@@ -18,9 +18,9 @@ pub enum Severity {
     Warning,
 }
 
-/// The verdicts that a problem leaves in doubt.
+/// The verdicts that a problem makes uncertain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Doubt {
+pub(super) enum AffectedScope {
     None,
     Namespace(String),
     All,
@@ -38,25 +38,25 @@ pub struct Diagnostic {
     /// The object, the field and the cause.
     pub message: String,
     #[serde(skip)]
-    doubt: Doubt,
+    affected: AffectedScope,
 }
 
 impl Diagnostic {
-    pub(super) fn error(file: &Path, line: Option<usize>, message: String, doubt: Doubt) -> Self {
-        Self { file: file.display().to_string(), line, severity: Severity::Error, message, doubt }
+    pub(super) fn error(file: &Path, line: Option<usize>, message: String, affected: AffectedScope) -> Self {
+        Self { file: file.display().to_string(), line, severity: Severity::Error, message, affected }
     }
 
     pub(super) fn warning(file: &Path, line: Option<usize>, message: String) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(file, line, message, Doubt::None) }
+        Self { severity: Severity::Warning, ..Self::error(file, line, message, AffectedScope::None) }
     }
 
     /// Whether this is about unreadable input that could change the verdict on a connection.
     #[must_use]
     pub fn could_change(&self, question: &PolicyQuery) -> bool {
-        match &self.doubt {
-            Doubt::None => false,
-            Doubt::Namespace(name) => [&question.from, &question.to].iter().any(|pod| pod.namespace == *name),
-            Doubt::All => true,
+        match &self.affected {
+            AffectedScope::None => false,
+            AffectedScope::Namespace(name) => [&question.from, &question.to].iter().any(|pod| pod.namespace == *name),
+            AffectedScope::All => true,
         }
     }
 }

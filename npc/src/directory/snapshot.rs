@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use super::contents::Contents;
-use super::diagnostic::{Diagnostic, Doubt};
+use super::diagnostic::{AffectedScope, Diagnostic};
 use super::{Reader, read_bounded};
 use crate::manifest::Object;
 use crate::policy::{Action, PolicyName};
@@ -53,7 +53,7 @@ impl Snapshot {
                     old_file.display(),
                     old.line
                 );
-                snapshot.diagnostics.push(Diagnostic::error(file, Some(new.line), message, doubt(&new.object)));
+                snapshot.diagnostics.push(Diagnostic::error(file, Some(new.line), message, affected(&new.object)));
                 if let Object::Policy(mut name, mut policy) = old.object.clone() {
                     shadowed += 1;
                     name.name = format!("{}@{shadowed}", name.name);
@@ -68,11 +68,13 @@ impl Snapshot {
     }
 }
 
-fn doubt(object: &Object) -> Doubt {
+fn affected(object: &Object) -> AffectedScope {
     match object {
         Object::Namespace(namespace, _)
         | Object::Pod(PodName { namespace, .. }, _)
-        | Object::Policy(PolicyName { namespace: Some(namespace), .. }, _) => Doubt::Namespace(namespace.clone()),
-        Object::Node(..) | Object::Policy(..) => Doubt::All,
+        | Object::Policy(PolicyName { namespace: Some(namespace), .. }, _) => {
+            AffectedScope::Namespace(namespace.clone())
+        }
+        Object::Node(..) | Object::Policy(..) => AffectedScope::All,
     }
 }

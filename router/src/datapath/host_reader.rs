@@ -94,7 +94,7 @@ mod tests {
 
         reader.due(later);
         reader.handle_timeout(later + UNDERLAY_PAUSE);
-        assert!(readings.try_recv().is_err(), "nobody was held up, and the second read waits");
+        assert!(readings.try_recv().is_err(), "the caller did not block, and the second read waits");
         answer.send(1400).expect("it is asked");
         let reading = readings.recv().await.expect("it answers");
         assert_eq!(reader.end(reading).expect("it could"), found(1400));

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_members_that_remove_none() {
+    fn no_node_waits_for_members_that_remove_none() {
         let foreign = Peer { cluster: "east".to_owned(), ..peer(1, "u1", PeerState::Alive) };
         for idle in [foreign, peer(1, "", PeerState::Alive)] {
             let peers = [peer(2, "u0", PeerState::Alive), idle, peer(3, "gone", PeerState::Dead)];

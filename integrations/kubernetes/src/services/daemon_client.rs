@@ -72,6 +72,6 @@ mod tests {
         assert!(has_lowest_id(&peers));
         peers.push(peer(4, "east", "u", PeerState::Alive));
         assert!(!has_lowest_id(&peers));
-        assert!(!has_lowest_id(&others), "nobody knows who this is");
+        assert!(!has_lowest_id(&others), "the local id is unknown");
     }
 }

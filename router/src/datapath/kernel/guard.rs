@@ -79,8 +79,8 @@ const SETS: [(&str, &str); 16] = [
     ("unlinked6", "type ipv6_addr;"),
     ("unmasqueraded4", "type ipv4_addr;"),
     ("unmasqueraded6", "type ipv6_addr;"),
-    (CLEAR4, "type ipv4_addr . ipv4_addr;"),
-    (CLEAR6, "type ipv6_addr . ipv6_addr;"),
+    (VXLAN_PEERS4, "type ipv4_addr . ipv4_addr;"),
+    (VXLAN_PEERS6, "type ipv6_addr . ipv6_addr;"),
 ];
 
 /// Records the DNS addresses assigned to `lo`, for the next process and for `--purge`. No rule uses these sets.
@@ -88,8 +88,8 @@ const LOOPBACK4: &str = "loopback4";
 const LOOPBACK6: &str = "loopback6";
 
 /// Source and destination pairs that may exchange unencrypted traffic.
-const CLEAR4: &str = "clear4";
-const CLEAR6: &str = "clear6";
+const VXLAN_PEERS4: &str = "clear4";
+const VXLAN_PEERS6: &str = "clear6";
 
 /// Declares the table's objects. `add` is idempotent, so counters keep their values.
 fn declare(script: &mut String) {
@@ -193,7 +193,7 @@ fn vxlan(script: &mut String, clear: &VxlanConfig) {
     rule(script, "sources", &format!("{tunnel} fib daddr type != unicast goto {VXLAN_OUTER}"));
     rule(script, "clear", &format!("{tunnel} goto {VXLAN_OUTER}"));
     rule(script, VXLAN_INNER, &format!("{tunnel} fib daddr type != unicast {drop}"));
-    for (family, is_v4, set) in [("ip", true, CLEAR4), ("ip6", false, CLEAR6)] {
+    for (family, is_v4, set) in [("ip", true, VXLAN_PEERS4), ("ip6", false, VXLAN_PEERS6)] {
         let pairs = clear.pairs.iter().filter(|(our, _)| our.is_ipv4() == is_v4);
         let both_ways = pairs.flat_map(|(our, their)| [format!("{our} . {their}"), format!("{their} . {our}")]);
         element(script, set, &both_ways.collect::<Vec<_>>());

@@ -34,10 +34,10 @@ pub fn some_greeting() -> Vec<u8> {
 pub fn closed(code: u32, reason: &[u8], identity: &Identity, tag: &Tag) -> (Option<Redirect>, bool) {
     let close = ApplicationClose { error_code: VarInt::from_u32(code), reason: reason.to_vec().into() };
     let error = ConnectionError::ApplicationClosed(close);
-    let referral = Redirect::of(&error);
+    let redirect = Redirect::of(&error);
     let error = LinkError::from(error);
     assert!(!error.to_string().is_empty());
-    (referral, in_use(&error, tag, identity.public_key(), &some_run(1)).is_some())
+    (redirect, in_use(&error, tag, identity.public_key(), &some_run(1)).is_some())
 }
 
 /// Close codes and reasons that this version sends.
@@ -47,8 +47,8 @@ pub fn some_reasons(identity: &Identity, tag: &Tag) -> Vec<(u32, Vec<u8>)> {
     let run = some_run(2);
     let evidence = Evidence { run: run.number, address, signature: run.sign_life(identity, tag) };
     let forged = Evidence { signature: Signature([7; 64]), ..evidence.clone() };
-    let referral = Redirect(vec![(identity.peer_id(), vec![address, ([0x20; 16], 6783).into()])]);
+    let redirect = Redirect(vec![(identity.peer_id(), vec![address, ([0x20; 16], 6783).into()])]);
     let refusals = [0x10, 0x11, 0x12, 0x13, 0x22].map(|code| (code, Vec::new()));
-    let reasons = [(IN_USE, evidence.to_bytes()), (IN_USE, forged.to_bytes()), (REDIRECT, frame::encode(&referral))];
+    let reasons = [(IN_USE, evidence.to_bytes()), (IN_USE, forged.to_bytes()), (REDIRECT, frame::encode(&redirect))];
     refusals.into_iter().chain(reasons).collect()
 }

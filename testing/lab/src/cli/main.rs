@@ -210,7 +210,7 @@ enum Command {
     },
     /// Keep the rootless namespaces alive (internal).
     #[command(hide = true, name = rootless::KEEP)]
-    KeepRoom,
+    KeepNamespaces,
     /// Emulate a link between two TAP devices (internal).
     #[command(hide = true)]
     Wire { near: String, far: String, conditions: PathBuf },
@@ -235,8 +235,8 @@ enum Command {
     /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
     BenchLoad(bench::load::Options),
     /// Install the baseline tunnels for `bench` as the current user.
-    #[command(visible_alias = "baselines")]
-    Rivals {
+    #[command(alias = "rivals")]
+    Baselines {
         /// Directory to install into.
         #[arg(long, default_value = CACHE)]
         cache: PathBuf,
@@ -296,9 +296,9 @@ fn main() -> ExitCode {
 
 fn dispatch(rootless: bool, subcommand: Command) -> Result<ExitCode> {
     match subcommand {
-        Command::KeepRoom => match rootless::keep()? {},
+        Command::KeepNamespaces => match rootless::keep()? {},
         Command::Wire { near, far, conditions } => done(emulator::carry(&near, &far, &conditions)),
-        Command::Rivals { cache } => {
+        Command::Baselines { cache } => {
             bench::obtain(&cache);
             Ok(ExitCode::SUCCESS)
         }
@@ -350,7 +350,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         }
         Command::BenchLoad(options) => done(bench::load::run(&options)),
         // The caller handles these.
-        Command::KeepRoom | Command::Wire { .. } | Command::Rivals { .. } => Ok(ExitCode::FAILURE),
+        Command::KeepNamespaces | Command::Wire { .. } | Command::Baselines { .. } => Ok(ExitCode::FAILURE),
     }
 }
 

@@ -25,9 +25,9 @@ const BLOCK: &str = "239.9.0.0/16";
 /// Ethernet address of 239.9.2.3.
 const GROUP_MAC: [u8; 6] = [0x01, 0, 0x5e, 9, 2, 3];
 const PORT: u16 = 8472;
-const PORT_NAME: &str = "rival-port";
-const BRIDGE: &str = "rival-bridge";
-const VXLAN: &str = "rival-vxlan";
+const PORT_NAME: &str = "base-port";
+const BRIDGE: &str = "base-bridge";
+const VXLAN: &str = "base-vxlan";
 /// How often threads check for shutdown.
 const READ_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -65,15 +65,15 @@ impl Baseline {
                 "veth",
                 "peer",
                 "name",
-                "rival",
+                "base",
                 "netns",
                 pod.name(),
             ])?;
             network.hosts.push(namespace.clone());
             namespace.exec(["ip", "link", "set", PORT_NAME, "up"])?;
-            pod.exec(["ip", "address", "add", &format!("10.99.0.{number}/24"), "dev", "rival"])?;
-            pod.exec(["ip", "link", "set", "rival", "mtu", "1400", "up"])?;
-            pod.exec(["ip", "route", "add", BLOCK, "dev", "rival"])?;
+            pod.exec(["ip", "address", "add", &format!("10.99.0.{number}/24"), "dev", "base"])?;
+            pod.exec(["ip", "link", "set", "base", "mtu", "1400", "up"])?;
+            pod.exec(["ip", "route", "add", BLOCK, "dev", "base"])?;
             match self {
                 Self::Vxlan => bridge_by_vxlan(namespace, own, &others)?,
                 Self::VxlanTo(count) => bridge_by_vxlan(namespace, own, others.get(..count).unwrap_or(&others))?,
