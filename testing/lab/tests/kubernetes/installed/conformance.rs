@@ -71,6 +71,12 @@ fn agnhost_layer(host: &Host) -> Layer {
     // Debian's BusyBox shell prefers its applets to the programs on the path.
     let links = [("/bin/sh", "bash"), ("/bin/nc", "nc.openbsd"), ("/usr/bin", "/bin")];
     layer = links.into_iter().fold(layer, |layer, (path, target)| layer.with_link(path, target));
+    // `agnhost porter` serves TLS with these files.
+    let request = "openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=localhost -keyout - -out -";
+    let key_and_certificate = host.exec(request.split(' ')).unwrap();
+    for path in ["/localhost.crt", "/localhost.key"] {
+        layer = layer.with(path, key_and_certificate.clone(), 0o644);
+    }
     layer.with("/etc/nsswitch.conf", "hosts: files dns\n", 0o644).with_folder("/tmp")
 }
 
