@@ -150,9 +150,12 @@ impl Requester {
             let is_futile = *of == goal && view.ring.exists() && !view.ring.is_owner(*donor);
             is_futile && next_donor(view, goal, &round.replies).is_some_and(|next| next != *donor)
         });
-        if self.current.is_some() || round.backoff_until.is_some_and(|until| view.now < until) {
+        // An urgent round does not wait if a donor has become known that the last one did not ask.
+        let has_new_donor = || urgent && next_donor(view, goal, &round.previous).is_some();
+        if self.current.is_some() || (round.backoff_until.is_some_and(|until| view.now < until) && !has_new_donor()) {
             return;
         }
+        round.backoff_until = None;
         let may_continue = urgent || round.replies.len() < MAX_PREFETCH_PEERS;
         let Some(donor) = next_donor(view, goal, &round.replies).filter(|_| may_continue) else {
             round.previous = std::mem::take(&mut round.replies);
