@@ -38,6 +38,7 @@ mod snapshot;
 mod status;
 mod transfer;
 mod view;
+mod voters;
 
 pub use self::alloc::lease::{Claim, Lease, LeaseError, LeaseRequest, NODE_SANDBOX, PodFamilies};
 pub use self::alloc::leases::Leases;
@@ -60,6 +61,7 @@ pub use self::ring::Ownership;
 pub use self::ring::range_change::configure_ranges;
 pub use self::snapshot::{AcceptorState, BlockState, Change, HeldBlock, LocalRecord, Snapshot};
 pub use self::status::{Status, StatusState};
+pub use self::voters::VoterRecord;
 
 /// Identifies a ring: 16 random bytes chosen at bootstrap.
 pub type RingId = [u8; 16];

@@ -13,20 +13,13 @@ use meshwork_wire::{MemberState, PeerId};
 use crate::input::Member;
 use crate::ownership::record::Ballot;
 use crate::snapshot::Snapshot;
+use crate::voters::VoterTable;
 
 /// A running peer is connected and synchronised within this time.
 pub(crate) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limit on following removers that were removed in turn. Two sides of a partition can remove each other.
 const MAX_REMOVER_CHAIN: usize = 8;
-
-/// A peer that has been seen alive.
-#[derive(Debug)]
-struct RosterEntry {
-    range: Ipv4Net,
-    /// When it was first seen, or when this incarnation started if that is later.
-    since: Instant,
-}
 
 /// This node's knowledge of the other members.
 #[derive(Debug)]
@@ -37,8 +30,8 @@ pub(crate) struct Peers {
     /// Members that sent a message. Gossip can reach a peer that messages cannot.
     responsive: BTreeSet<PeerId>,
     last_seen: BTreeMap<PeerId, Instant>,
-    /// Peers that this or an earlier incarnation has seen alive, until their removal is settled.
-    roster: BTreeMap<PeerId, RosterEntry>,
+    /// The ranges of peers that this or an earlier incarnation has seen alive, until their removal is settled.
+    roster: BTreeMap<PeerId, Ipv4Net>,
     /// Ranges of the members that are alive.
     ranges: BTreeMap<PeerId, Ranges>,
     /// When a member last became reachable.
@@ -49,8 +42,7 @@ pub(crate) struct Peers {
     removals: BTreeMap<PeerId, Ballot>,
     /// The keys of `removals`.
     removed: BTreeSet<PeerId>,
-    /// When this incarnation learned of each removal.
-    removed_at: BTreeMap<PeerId, Instant>,
+    voter_table: VoterTable,
 }
 
 impl Peers {
@@ -67,7 +59,7 @@ impl Peers {
             synced: false,
             removals: BTreeMap::new(),
             removed: BTreeSet::new(),
-            removed_at: BTreeMap::new(),
+            voter_table: VoterTable::default(),
         }
     }
 
@@ -80,9 +72,7 @@ impl Peers {
         if any_arrived {
             self.last_arrival = now;
         }
-        for (peer, Ranges { v4, .. }) in &self.ranges {
-            self.roster.entry(*peer).or_insert(RosterEntry { range: *v4, since: now }).range = *v4;
-        }
+        self.roster.extend(self.ranges.iter().map(|(peer, ranges)| (*peer, ranges.v4)));
         self.last_seen.extend(self.alive.difference(&alive).map(|peer| (*peer, now)));
         self.responsive.retain(|peer| alive.contains(peer));
         (self.alive, self.members) = (alive, members);
@@ -90,7 +80,7 @@ impl Peers {
     }
 
     /// Recomputes the set of removed peers. Returns whether it changed.
-    pub(crate) fn update_removed(&mut self, now: Instant, snapshot: &Snapshot) -> bool {
+    pub(crate) fn update_removed(&mut self, snapshot: &Snapshot) -> bool {
         let mut latest: BTreeMap<PeerId, Ballot> = BTreeMap::new();
         let remote = self.members.iter().map(|(remover, member)| (*remover, &member.removals));
         for (writer, removals) in remote.chain([(self.me, &snapshot.removals)]) {
@@ -103,9 +93,6 @@ impl Peers {
         latest.retain(|peer, removal| *removal > Ballot { round: round(*peer), writer: *peer });
         let changed = !latest.keys().eq(&self.removed);
         self.removed = latest.keys().copied().collect();
-        if changed {
-            self.removed_at = latest.keys().map(|peer| (*peer, *self.removed_at.get(peer).unwrap_or(&now))).collect();
-        }
         self.removals = latest;
         for peer in self.removed.difference(&self.alive) {
             if self.is_settled(snapshot, *peer) {
@@ -124,9 +111,8 @@ impl Peers {
         self.last_seen.insert(peer, now);
     }
 
-    pub(crate) fn remember(&mut self, since: Instant, peers: impl IntoIterator<Item = (PeerId, Ipv4Net)>) {
-        let others = peers.into_iter().filter(|(peer, _)| *peer != self.me);
-        self.roster.extend(others.map(|(peer, range)| (peer, RosterEntry { range, since })));
+    pub(crate) fn remember(&mut self, peers: impl IntoIterator<Item = (PeerId, Ipv4Net)>) {
+        self.roster.extend(peers.into_iter().filter(|(peer, _)| *peer != self.me));
     }
 
     /// The peers that have been seen alive, unless they are removed and unreachable.
@@ -134,19 +120,17 @@ impl Peers {
         self.roster.keys().filter(|peer| !self.is_gone(**peer))
     }
 
-    /// Since when this incarnation has known that a peer was once alive.
-    pub(crate) fn known_since(&self, peer: PeerId) -> Option<Instant> {
-        self.roster.get(&peer).map(|entry| entry.since)
+    pub(crate) fn voter_table(&self) -> &VoterTable {
+        &self.voter_table
     }
 
-    /// Whether the unreachable `peer` was still seen after the removal of `removed`.
-    pub(crate) fn outlived(&self, peer: PeerId, removed: PeerId) -> bool {
-        self.removed_at.get(&removed).is_some_and(|at| self.last_seen(peer) > Some(*at))
+    pub(crate) fn voter_table_mut(&mut self) -> &mut VoterTable {
+        &mut self.voter_table
     }
 
     /// A peer's last known IPv4 range.
     pub(crate) fn range_of(&self, peer: PeerId) -> Option<Ipv4Net> {
-        self.get(peer).and_then(|member| Some(member.ranges?.v4)).or_else(|| Some(self.roster.get(&peer)?.range))
+        self.get(peer).and_then(|member| Some(member.ranges?.v4)).or_else(|| self.roster.get(&peer).copied())
     }
 
     /// Whether a peer's latest remover has emptied its record.
@@ -208,9 +192,9 @@ impl Peers {
         self.removed.contains(&peer)
     }
 
-    /// Whether a peer is removed and unreachable.
+    /// Whether a peer is removed and unreachable. A settled removal counts even if gossip has forgotten it.
     pub(crate) fn is_gone(&self, peer: PeerId) -> bool {
-        self.is_removed(peer) && !self.is_alive(peer)
+        !self.is_alive(peer) && (self.is_removed(peer) || self.voter_table.get(peer).settled.is_some())
     }
 
     /// Whether a peer is neither removed nor draining.

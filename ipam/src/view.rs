@@ -73,7 +73,12 @@ impl View<'_> {
     /// peers when the whole mesh restarts, so the ring and the snapshot are consulted too.
     pub(crate) fn all_nodes_except(&self, excluded: PeerId) -> BTreeSet<PeerId> {
         let witnesses = self.snapshot.deed.iter().flat_map(LocalRecord::acceptors);
-        let stored = self.snapshot.wards.keys().chain(witnesses).chain(self.peers.roster());
+        // Every node that is asked for a promise stores one, and only a remover empties another node's record.
+        let is_in_use = |peer: &&PeerId| {
+            self.snapshot.record_of(**peer).is_some_and(|record| record.ballot.writer == **peer || !record.is_empty())
+        };
+        let remembered = self.peers.roster().chain(self.peers.voter_table().voters());
+        let stored = self.snapshot.wards.keys().filter(is_in_use).chain(witnesses).chain(remembered);
         let known = self.peers.members().keys().chain(self.ring.owners()).chain(stored).copied();
         let range = self.peers.range_of(excluded).unwrap_or(self.config.range4);
         let in_range = known.filter(|peer| self.peers.range_of(*peer).is_none_or(|other| other == range));

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use ipnet::Ipv4Net;
-use meshwork_ipam::{AcceptorState, Change, HeldBlock, Lease, LocalRecord, Origin, Snapshot, Vote};
+use meshwork_ipam::{AcceptorState, Change, HeldBlock, Lease, LocalRecord, Origin, Snapshot, Vote, VoterRecord};
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::{NameRecord, PodKey, Ranges, RemovalRecord};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
@@ -53,6 +53,9 @@ const EXPORTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("offers")
 
 /// Peers' names and endpoints, by peer id. Absent in older databases.
 const PEERS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("peers");
+
+/// The IPAM voter set, by peer id. Absent in older databases.
+const VOTERS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("voters");
 
 /// An exported Service.
 pub type ExportedService = (ServiceKey, ServiceRecord);
@@ -235,16 +238,45 @@ pub(crate) fn targets(database: &Database) -> Result<Vec<String>, Fault> {
 
 /// Reads the known peers.
 pub(crate) fn peers(database: &Database) -> Result<BTreeMap<PeerId, KnownPeer>, Fault> {
-    let rows = optional_rows(&database.begin_read()?, PEERS)?;
-    rows.iter().map(|(key, value)| Ok((peer_id(key)?, decode(value)?))).collect()
+    by_peer(database, PEERS)
 }
 
 /// Replaces or deletes known peers.
 pub(crate) fn put_peers(transaction: &WriteTransaction, peers: &[(PeerId, Option<KnownPeer>)]) -> Result<(), Fault> {
-    let mut table = transaction.open_table(PEERS)?;
-    for (id, peer) in peers {
-        match peer {
-            Some(peer) => table.insert(&id.0[..], &encode(peer)[..])?,
+    put_by_peer(transaction, PEERS, peers)
+}
+
+/// Reads the voter records.
+pub(crate) fn voters(database: &Database) -> Result<BTreeMap<PeerId, VoterRecord>, Fault> {
+    by_peer(database, VOTERS)
+}
+
+/// Replaces or deletes voter records.
+pub(crate) fn put_voters(
+    transaction: &WriteTransaction,
+    voters: &[(PeerId, Option<VoterRecord>)],
+) -> Result<(), Fault> {
+    put_by_peer(transaction, VOTERS, voters)
+}
+
+/// Decodes a table with peer ids as keys that older databases lack.
+fn by_peer<T: DeserializeOwned>(
+    database: &Database,
+    table: TableDefinition<'_, &'static [u8], &'static [u8]>,
+) -> Result<BTreeMap<PeerId, T>, Fault> {
+    let rows = optional_rows(&database.begin_read()?, table)?;
+    rows.iter().map(|(key, value)| Ok((peer_id(key)?, decode(value)?))).collect()
+}
+
+fn put_by_peer<T: Serialize>(
+    transaction: &WriteTransaction,
+    table: TableDefinition<'_, &'static [u8], &'static [u8]>,
+    rows: &[(PeerId, Option<T>)],
+) -> Result<(), Fault> {
+    let mut table = transaction.open_table(table)?;
+    for (id, row) in rows {
+        match row {
+            Some(row) => table.insert(&id.0[..], &encode(row)[..])?,
             None => table.remove(&id.0[..])?,
         };
     }

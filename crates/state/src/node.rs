@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use meshwork_identity::Identity;
-use meshwork_ipam::{Change, Snapshot};
+use meshwork_ipam::{Change, Snapshot, VoterRecord};
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
 use meshwork_wire::{Incarnation, PeerId};
@@ -206,6 +206,22 @@ impl NodeState {
     /// The write failed.
     pub fn update_peers(&self, peers: &[(PeerId, Option<KnownPeer>)]) -> Result<(), StateError> {
         self.write(|transaction| database::put_peers(transaction, peers))
+    }
+
+    /// The stored IPAM voter set.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub fn voters(&self) -> Result<BTreeMap<PeerId, VoterRecord>, StateError> {
+        self.read(database::voters)
+    }
+
+    /// Stores these voter records in one transaction, and deletes those that are `None`.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn update_voters(&self, voters: &[(PeerId, Option<VoterRecord>)]) -> Result<(), StateError> {
+        self.write(|transaction| database::put_voters(transaction, voters))
     }
 
     /// The static DNS records added on this node.
@@ -480,6 +496,17 @@ mod tests {
         open().update_peers(&[kept, deleted].map(|id| (id, Some(peer.clone())))).unwrap();
         open().update_peers(&[(deleted, None)]).unwrap();
         assert_eq!(open().peers().unwrap(), [(kept, peer)].into());
+    }
+
+    #[test]
+    fn voters_are_stored_and_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || NodeState::open(directory.path(), &mut |bytes| bytes.fill(7)).unwrap();
+        assert!(open().voters().unwrap().is_empty());
+        let ([kept, deleted], record) = ([[1; 16], [2; 16]].map(PeerId), VoterRecord::default());
+        open().update_voters(&[kept, deleted].map(|id| (id, Some(record)))).unwrap();
+        open().update_voters(&[(deleted, None)]).unwrap();
+        assert_eq!(open().voters().unwrap(), [(kept, record)].into());
     }
 
     /// After a failed transaction, the database matches neither the old nor the new revision.

@@ -62,6 +62,7 @@ use crate::transfer::Transfers;
 use crate::transfer::donor::Donor;
 use crate::transfer::drain::Drain;
 use crate::transfer::request::Requester;
+use crate::voters::{Admission, VoterRecord};
 
 /// Delay before the next write after a failed commit.
 const STORAGE_BACKOFF: Duration = Duration::from_secs(1);
@@ -93,6 +94,7 @@ pub struct Ipam {
     claims: Claims,
     removals: Removals,
     auto_removal: AutoRemoval,
+    admission: Admission,
     publisher: Publisher,
 
     agenda: Agenda,
@@ -142,6 +144,7 @@ impl Ipam {
             claims: Claims::default(),
             removals: Removals::default(),
             auto_removal: AutoRemoval::default(),
+            admission: Admission::default(),
             publisher: Publisher::new(),
             agenda: Agenda { reconcile: true, ..Agenda::default() },
             config,
@@ -165,9 +168,25 @@ impl Ipam {
     }
 
     /// Adds the peers that earlier incarnations knew, with their IPv4 ranges. They can be removed even if gossip has
-    /// forgotten them, and those of this node's range count towards majorities. Call it at startup.
+    /// forgotten them. Call it at startup.
     pub fn remember_peers(&mut self, peers: impl IntoIterator<Item = (PeerId, Ipv4Net)>) {
-        self.peers.remember(self.started, peers);
+        self.peers.remember(peers);
+    }
+
+    /// Restores the saved voter set, over which majorities are counted. Call it at startup.
+    pub fn restore_voters(&mut self, records: impl IntoIterator<Item = (PeerId, VoterRecord)>) {
+        self.peers.voter_table_mut().restore(records);
+    }
+
+    /// The voter records to store, or to delete if `None`. Save them soon, in one transaction, and then call
+    /// [`Self::mark_voters_saved`] before the next input. No effect has to wait for that.
+    pub fn unsaved_voters(&self) -> impl Iterator<Item = (PeerId, Option<VoterRecord>)> {
+        self.peers.voter_table().unsaved()
+    }
+
+    /// Notes that [`Self::unsaved_voters`] are on disk.
+    pub fn mark_voters_saved(&mut self) {
+        self.peers.voter_table_mut().mark_saved();
     }
 
     /// Removes peers that a majority has been unable to reach for this long, and for at least [`crate::DEAD_AFTER`].
@@ -341,7 +360,8 @@ impl Ipam {
 
     fn update_removed(&mut self) {
         // Open transfers to a removed peer may now return to this node.
-        self.agenda.reconcile |= self.peers.update_removed(self.now, &self.snapshot);
+        self.agenda.reconcile |= self.peers.update_removed(&self.snapshot);
+        self.admission.mark_stale();
         if self.claims.drop_removed(&self.peers) {
             self.rebuild();
         }

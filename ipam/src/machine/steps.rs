@@ -32,6 +32,8 @@ impl Ipam {
         self.requester.init_counter(random);
         let mut out = Decision::default();
         self.dispatch(input, &mut out);
+        let voters = self.admission.review(view!(self));
+        self.peers.voter_table_mut().apply(voters);
         self.finish_requests(&mut out);
         if !out.has_changes() {
             self.advance(random, &mut out);
@@ -64,6 +66,7 @@ impl Ipam {
             self.transfers.poll_timeout(view, &self.writer),
             self.removals.poll_timeout(view, self.agenda.storage_retry),
             self.auto_removal.poll_timeout(),
+            self.admission.poll_timeout(),
             self.witness.poll_timeout(view),
             self.drain.poll_timeout(self.now, &self.donor),
             self.agenda.storage_retry,

@@ -1,62 +1,97 @@
 //! Quorums of all nodes of one range, which stand in for lost witnesses unless recovery is strict.
 //!
-//! An owner may prepare and commit on more than half of the nodes, counting itself. A remover also reads from at least
+//! An owner may prepare and commit on more than half of the voters, counting itself. A remover also reads from at least
 //! half, so the two intersect and it finds writes that the witnesses missed.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use meshwork_wire::PeerId;
 
+use crate::ownership::prepare::PreparePhase;
 use crate::snapshot::LocalRecord;
 use crate::view::View;
+use crate::voters::VoterRecord;
 
-/// The nodes over which majorities are counted, including this one.
+/// The nodes over which majorities are counted.
 #[derive(Debug)]
-pub(crate) struct Voters(BTreeSet<PeerId>);
+pub(crate) struct Voters {
+    voters: BTreeSet<PeerId>,
+    /// Nodes that may be voters elsewhere. They can only count against a majority.
+    others: BTreeSet<PeerId>,
+}
 
 impl Voters {
-    /// The current voters. A removed peer is among them while the ring shows it as an owner.
+    /// The voters that this node has admitted, and itself. Until it has admitted any, the ring's owners stand in.
+    pub(crate) fn admitted(view: &View<'_>) -> Self {
+        let table = view.peers.voter_table();
+        let voters = match table.is_established() {
+            true => table.voters().copied().filter(|peer| !view.has_other_range(*peer)).chain([view.me]).collect(),
+            false => view.ring.owners().clone(),
+        };
+        Self { voters, others: BTreeSet::new() }
+    }
+
+    /// The current voters and all other known nodes. A removed peer counts while the ring shows it as an owner.
     pub(crate) fn new(view: &View<'_>) -> Self {
         let witnesses = view.snapshot.deed.iter().flat_map(LocalRecord::acceptors);
         let has_blocks =
             |peer: &&PeerId| view.snapshot.record_of(**peer).is_some_and(|record| !record.owned.is_empty());
         let stored = view.snapshot.wards.keys().filter(has_blocks).chain(witnesses);
         let known = stored.filter(|peer| !view.peers.is_removed(**peer)).chain(view.peers.roster());
-        let in_range = known.filter(|peer| !view.has_other_range(**peer));
-        Self(in_range.chain(view.ring.owners()).copied().chain([view.me]).collect())
+        let in_range = known.filter(|peer| !view.has_other_range(**peer) && !view.peers.is_gone(**peer));
+        Self { others: in_range.chain(view.ring.owners()).copied().collect(), ..Self::admitted(view) }
     }
 
-    /// The voters among which an unreachable `owner` may have found a majority. Marking peers as removed or adding nodes
-    /// must not turn the minority that missed its writes into half.
-    pub(crate) fn of_owner(view: &View<'_>, owner: PeerId) -> Self {
+    /// The voters among which an unreachable `owner` may have found a majority. Removing or adding nodes since must not
+    /// turn the minority that missed its writes into half.
+    pub(crate) fn of_owner(view: &View<'_>, owner: PeerId, prepare: &PreparePhase) -> Self {
+        let (peers, table) = (view.peers, view.peers.voter_table());
         if view.has_other_range(owner) {
-            return Self(
-                view.all_nodes_except(owner).into_iter().filter(|node| *node != view.me).chain([owner]).collect(),
-            );
+            let others = view.all_nodes_except(owner).into_iter().filter(|node| *node != view.me).chain([owner]);
+            return Self { voters: known_to(view, owner, prepare), others: others.collect() };
         }
-        let (Self(mut voters), peers) = (Self::new(view), view.peers);
-        let is_newcomer = |node| match peers.known_since(owner) {
-            Some(_) => view.absent_since(owner).is_some_and(|absent| peers.known_since(node) > Some(absent)),
-            None => node == view.me,
-        };
-        voters.retain(|node| !(is_newcomer(*node) && peers.is_reachable(*node)));
-        let unsettled = peers.removed().iter().copied().filter(|peer| !peers.is_settled(view.snapshot, *peer));
+        let Self { mut voters, mut others } = Self::new(view);
+        others.extend(voters.iter().chain([&owner]));
         // After a restart, only the remover's range may be known.
         let is_in_range =
             |peer: &PeerId| !view.has_other_range(*peer) && !view.has_other_range(peers.writer_for(*peer));
-        voters.extend(unsettled.filter(is_in_range).filter(|peer| !peers.outlived(owner, *peer)).chain([owner]));
-        Self(voters)
+        let VoterRecord { admitted: Some(_), missed, .. } = table.get(owner) else {
+            let unsettled = peers.removed().iter().copied().filter(|peer| !peers.is_settled(view.snapshot, *peer));
+            others.extend(unsettled.filter(is_in_range));
+            return Self { voters: known_to(view, owner, prepare), others };
+        };
+        let is_later = |change: Option<u64>| missed.is_some() && change >= missed;
+        voters.retain(|node| !is_later(table.get(*node).admitted));
+        let may_have_voted = |record: &VoterRecord| {
+            record.settled.is_none() || (record.admitted.is_some() && !is_later(record.admitted))
+        };
+        let retired = table.iter().filter(|(_, record)| is_later(record.retired) && may_have_voted(record));
+        others.extend(retired.map(|(peer, _)| peer).filter(is_in_range));
+        Self { voters, others }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = PeerId> {
-        self.0.iter().copied()
+        self.voters.union(&self.others).copied()
     }
 
     pub(crate) fn more_than_half(&self, agrees: impl Fn(PeerId) -> bool) -> bool {
-        2 * self.iter().filter(|node| agrees(*node)).count() > self.0.len()
+        self.tally(agrees).is_gt()
     }
 
     pub(crate) fn at_least_half(&self, agrees: impl Fn(PeerId) -> bool) -> bool {
-        !self.more_than_half(|node| !agrees(node))
+        self.tally(agrees).is_ge()
     }
+
+    /// Compares the voters that agree with all nodes that do not.
+    fn tally(&self, agrees: impl Fn(PeerId) -> bool) -> Ordering {
+        let in_favour = self.voters.iter().filter(|node| agrees(**node)).count();
+        in_favour.cmp(&self.iter().filter(|node| !agrees(*node)).count())
+    }
+}
+
+/// The nodes that a peer evidently knew: those that store its record, and those whose records it stores.
+fn known_to(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> BTreeSet<PeerId> {
+    let witnessed = view.peers.members().iter().filter(|(_, member)| member.deed.witnesses.contains(&peer));
+    witnessed.map(|(node, _)| *node).chain(prepare.replicas()).collect()
 }

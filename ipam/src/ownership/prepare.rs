@@ -119,7 +119,9 @@ impl PreparePhase {
     pub(crate) fn is_unanimous(&self, view: &View<'_>) -> bool {
         let mut nodes = view.all_nodes_except(self.owner);
         // Records can name witnesses that this incarnation has never met.
-        nodes.extend(self.missing().difference(view.peers.removed()));
+        nodes.extend(
+            self.missing().into_iter().filter(|node| !view.peers.is_removed(*node) && !view.peers.is_gone(*node)),
+        );
         !nodes.is_empty() && view.now >= view.peers.stable_at() && self.is_in_sync_with(view, &nodes)
     }
 

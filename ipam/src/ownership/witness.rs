@@ -172,7 +172,8 @@ fn store(view: &View<'_>, owner: PeerId, state: AcceptorState, out: &mut Decisio
 fn evictable(view: &View<'_>) -> Option<PeerId> {
     let mut owners = view.snapshot.wards.keys().copied();
     owners.find(|peer| {
-        view.snapshot.record_of(*peer).is_none_or(|record| record.is_empty() && view.peers.is_removed(*peer))
+        let is_removed = |record: &OwnershipRecord| view.peers.is_removed(*peer) || record.ballot.writer != *peer;
+        view.snapshot.record_of(*peer).is_none_or(|record| record.is_empty() && is_removed(record))
     })
 }
 

@@ -30,7 +30,7 @@ pub(super) fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -
 
 /// Whether the promises cover the writes that a majority committed in place of the witnesses.
 pub(super) fn covers_majority_writes(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
-    view.is_strict() || Voters::of_owner(view, peer).at_least_half(|node| prepare.has_promise(node))
+    view.is_strict() || Voters::of_owner(view, peer, prepare).at_least_half(|node| prepare.has_promise(node))
 }
 
 pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
@@ -44,11 +44,17 @@ pub(super) fn lacks_only_departed(view: &View<'_>, prepare: &PreparePhase) -> bo
 }
 
 /// Whether the promises bear out the cause of an automatic removal, which came from gossip.
-pub(super) fn confirms(view: &View<'_>, prepare: &PreparePhase, trigger: Trigger) -> bool {
+pub(super) fn confirms(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, trigger: Trigger) -> bool {
     match trigger {
         Trigger::Departed { round } => {
             prepare.latest().is_none_or(|record| record.owned.is_empty() && record.ballot.round <= round)
         }
-        Trigger::Dead => has_majority(view, prepare),
+        Trigger::Dead => {
+            // A node that never admitted the peer may have joined a minority, and mistake other newcomers for voters.
+            let knows_voters = view.peers.voter_table().get(peer).admitted.is_some();
+            let has_its_majority =
+                || Voters::of_owner(view, peer, prepare).more_than_half(|node| prepare.has_promise(node));
+            has_majority(view, prepare) && (knows_voters || has_its_majority() || prepare.is_unanimous(view))
+        }
     }
 }

@@ -179,8 +179,11 @@ pub(crate) fn check_removable(
 ) -> Result<(), RemovalError> {
     let member = view.peers.get(peer);
     // Gossip forgets dead peers when the whole mesh restarts, but disks do not.
-    let is_known =
-        view.peers.is_removed(peer) || view.has_other_range(peer) || view.all_nodes_except(view.me).contains(&peer);
+    let is_known = view.peers.is_removed(peer)
+        || view.peers.is_gone(peer)
+        || view.snapshot.wards.contains_key(&peer)
+        || view.has_other_range(peer)
+        || view.all_nodes_except(view.me).contains(&peer);
     // A node that has just started cannot know how long the peer has been down.
     let may_be_alive = member.map_or(view.now < view.started + DEAD_AFTER, |member| member.state != MemberState::Dead);
     if peer == view.me {

@@ -251,7 +251,7 @@ impl PendingRemoval {
         let is_overdue = view.now >= self.started + WITNESS_TIMEOUT;
         // A repeated removal looks for blocks that the witnesses did not know of.
         let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
-        let is_justified = self.trigger.is_none_or(|trigger| confirms(view, prepare, trigger));
+        let is_justified = self.trigger.is_none_or(|trigger| confirms(view, peer, prepare, trigger));
         let evidence = if has_quorum && is_justified && covers_majority_writes(view, peer, prepare) {
             Evidence::Quorum
         } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {

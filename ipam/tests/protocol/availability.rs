@@ -9,10 +9,10 @@ use crate::mesh::schedule::FaultModel;
 use crate::mesh::{Settings, World};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-const AUTOSCALING: Settings = Settings { remove_dead_after: Some(Duration::from_secs(60)), ..Settings::AVAILABLE };
-const RANGE_SIZE: u64 = 4096;
+pub const AUTOSCALING: Settings = Settings { remove_dead_after: Some(Duration::from_secs(60)), ..Settings::AVAILABLE };
+pub const RANGE_SIZE: u64 = 4096;
 
-fn mesh(nodes: usize, settings: Settings) -> World {
+pub fn mesh(nodes: usize, settings: Settings) -> World {
     let inits: Vec<Init> = (0..nodes).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
     let mut world = World::begin(seed(), "10.9.0.0/20", &inits, settings, None, false);
     world.run_for(15);
@@ -20,23 +20,23 @@ fn mesh(nodes: usize, settings: Settings) -> World {
 }
 
 /// Stops all machines, so that gossip forgets them, and starts all but `lost`. Returns the survivors.
-fn power_cut(world: &mut World, lost: &[usize]) -> Vec<usize> {
+pub fn power_cut(world: &mut World, lost: &[usize]) -> Vec<usize> {
     (0..world.nodes.len()).for_each(|node| world.power_off(node));
     let survivors = others(world, lost);
     survivors.iter().for_each(|node| world.start(*node));
     survivors
 }
 
-fn others(world: &World, excluded: &[usize]) -> Vec<usize> {
+pub fn others(world: &World, excluded: &[usize]) -> Vec<usize> {
     (0..world.nodes.len()).filter(|node| !excluded.contains(node)).collect()
 }
 
-fn witnesses(world: &World, node: usize) -> Vec<usize> {
+pub fn witnesses(world: &World, node: usize) -> Vec<usize> {
     let anchors = &world.nodes[node].disk.deed.as_ref().unwrap().anchors;
     (0..world.nodes.len()).filter(|other| anchors.contains(&world.id(*other))).collect()
 }
 
-fn leases_at_once(world: &mut World, node: usize) -> bool {
+pub fn leases_at_once(world: &mut World, node: usize) -> bool {
     let granted = world.stats.granted;
     world.lease(node, &granted.to_string(), Duration::from_millis(1));
     world.stats.granted > granted
@@ -50,11 +50,11 @@ fn outgrow(world: &mut World, node: usize) {
     assert!(world.ipam(node).status().allocated > owned, "{:?}", world.ipam(node).status());
 }
 
-fn owned(world: &World, nodes: &[usize]) -> u64 {
+pub fn owned(world: &World, nodes: &[usize]) -> u64 {
     nodes.iter().map(|node| world.ipam(*node).status().owned).sum()
 }
 
-fn remove(world: &mut World, by: usize, peer: usize) -> Result<u64, RemovalError> {
+pub fn remove(world: &mut World, by: usize, peer: usize) -> Result<u64, RemovalError> {
     world.remove(by, peer, false, TIMEOUT);
     world.run_for(11);
     world.nodes[peer].removal.take().unwrap()
@@ -359,4 +359,24 @@ fn strict_peers_count_towards_a_majority() {
     world.start(0);
     world.run_for(13);
     assert!(world.ipam(0).is_proven());
+}
+
+/// The first entries to arrive are those of an unreachable owner.
+#[test]
+fn a_newcomer_requests_a_block_as_soon_as_it_knows_a_donor() {
+    let mut world = mesh(3, Settings::AVAILABLE);
+    let entries = world.nodes[2].own.parts.clone().into_iter().collect();
+    world.partition(2, 1);
+    let newcomer = world.join();
+    let state = std::rc::Rc::clone(&world.nodes[2].own);
+    world.nodes[newcomer].replicas.insert(2, state);
+    world.update_members(newcomer, true);
+    world.input(newcomer, Input::RingEntries { origin: world.id(2), parts: entries });
+    // Its first request, sent before it knew the ring, is lost.
+    world.loss = 100;
+    (0..100).for_each(|_| world.deliver());
+    world.loss = 0;
+    world.advance(Duration::from_secs(1));
+    (0..2).for_each(|_| world.exchange());
+    assert!(owned(&world, &[newcomer]) > 0);
 }

@@ -16,3 +16,4 @@ mod mesh;
 mod model;
 mod removals;
 mod uncommitted;
+mod voters;

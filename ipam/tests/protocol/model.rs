@@ -1,11 +1,11 @@
-//! Random schedules of leases, transfers, message loss, partitions, crashes and removals, checked against an oracle.
+//! Random schedules of joins, leases, transfers, message loss, partitions, crashes and removals, checked against an oracle.
 //!
 //! `MESHWORK_SCHEDULES` sets their number and `MESHWORK_SEED` replays a run. A failure is shrunk and printed with its
 //! seed and trace.
 
 use crate::mesh::bugs::Bug;
 use crate::mesh::random::{schedules, seed};
-use crate::mesh::scenarios::{outage, scenario};
+use crate::mesh::scenarios::{autoscaling, outage, scenario, turnover};
 use crate::mesh::schedule::FaultModel;
 use crate::mesh::shrink::{report, run, run_all, run_generated};
 use crate::mesh::{Settings, Stats};
@@ -46,6 +46,21 @@ fn removals_after_partitions_and_power_cuts_take_no_block_from_a_running_node() 
         let stats = run_generated(count, |seed| outage(settings, seed));
         assert!(stats.transfers > count && stats.granted > count, "{stats:?}");
     }
+}
+
+#[test]
+fn automatic_removal_confines_duplicates_to_the_blocks_of_removed_nodes() {
+    run_all(Settings::AUTOMATIC, FaultModel::Safe, schedules().div_ceil(10), 500);
+}
+
+#[test]
+fn newcomers_let_no_side_without_a_majority_remove_running_nodes() {
+    run_generated(schedules().div_ceil(10), autoscaling);
+}
+
+#[test]
+fn a_majority_removes_the_dead_after_earlier_removals_are_forgotten() {
+    run_generated(schedules().div_ceil(10), turnover);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use meshwork_ipam::{Input, LocalRecord};
+use meshwork_ipam::{Init, Input, LocalRecord};
 use meshwork_wire::MemberState;
 
 use super::World;
@@ -11,6 +11,9 @@ use super::schedule::{Action, Failure, FaultModel};
 
 impl World {
     pub fn execute(&mut self, kind: FaultModel, action: Action) {
+        if action.last_node() >= self.nodes.len() {
+            return;
+        }
         self.note(|| format!("-- {action:?}"));
         let name = |node: usize, pod: usize| format!("{node}-{pod}");
         match action {
@@ -32,6 +35,13 @@ impl World {
                 let down = |node: &usize| self.nodes[*node].ipam.is_none();
                 if let Some(node) = self.from(node).find(down) {
                     self.start(node);
+                }
+            }
+            Action::Join(node) => drop(self.add(Init::Join, self.range, self.nodes[node].side)),
+            Action::Destroy(node) => self.destroy(node),
+            Action::ExpectMember(node) => {
+                if self.nodes[node].may_be_removed {
+                    self.fail(|| format!("node {node} was removed by a side without a majority"));
                 }
             }
             Action::Partition(node) => {

@@ -69,8 +69,11 @@ impl World {
             self.start(node);
         }
         self.update_all_members();
-        let gone: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_destroyed).collect();
-        gone.into_iter().for_each(|node| self.remove_destroyed(node));
+        // Dead nodes may be each other's witnesses, so all are declared dead before any removal has to complete.
+        if let [_, rest @ ..] = &self.unreclaimed()[..] {
+            rest.iter().for_each(|node| self.declare_dead(*node));
+        }
+        self.unreclaimed().into_iter().for_each(|node| self.remove_destroyed(node));
         let mut quiet = 0;
         for _ in 0..CONVERGE_WITHIN {
             let commits = self.commits;
@@ -84,9 +87,24 @@ impl World {
         self.fail(|| "the mesh does not converge".to_owned());
     }
 
-    /// Removes a destroyed machine, or revives it if its record has no quorum.
+    fn unreclaimed(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.nodes[*node].is_destroyed && !self.nodes[*node].is_reclaimed).collect()
+    }
+
+    /// Requests a removal on one node after another, until one has at least deferred it.
+    fn declare_dead(&mut self, gone: usize) {
+        self.run_for(31);
+        for remover in 0..self.nodes.len() {
+            if self.nodes[remover].is_running() && !self.nodes[gone].is_removed {
+                self.remove(remover, gone, false, RECLAIM_WITHIN);
+                self.run_for(RECLAIM_WITHIN.as_secs() as u32 + 1);
+            }
+        }
+    }
+
+    /// Removes a destroyed machine. It is revived only if the removal is refused for a reason that needs an operator.
     fn remove_destroyed(&mut self, gone: usize) {
-        let mut are_all_ready = true;
+        let (mut are_all_ready, mut is_stalled) = (true, false);
         for remover in (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_destroyed).collect::<Vec<_>>() {
             // A node that has just started cannot know how long the machine has been down.
             self.run_for(40);
@@ -99,12 +117,17 @@ impl World {
                 // Another node may be ready, or know more.
                 Some(Err(RemovalError::NotReady(_))) => are_all_ready = false,
                 Some(Err(RemovalError::Unknown(_))) => {}
-                Some(Err(_)) if !has_quorum => {}
+                Some(Err(RemovalError::Unfenced(_))) if !has_quorum => {}
+                Some(Err(_)) if !has_quorum => is_stalled = true,
                 other => return self.fail(|| format!("removing destroyed node {gone} returned {other:?}")),
             }
         }
         if are_all_ready && self.is_well_witnessed(gone) {
             return self.fail(|| format!("destroyed node {gone} cannot be removed despite a quorum"));
+        }
+        let alive = self.nodes.iter().filter(|node| !node.is_destroyed).count();
+        if is_stalled && !self.settings.is_strict() && alive > self.unreclaimed().len() {
+            return self.fail(|| format!("the removal of destroyed node {gone} stalls although a majority is alive"));
         }
         self.note(|| format!("node {gone} cannot be removed and is revived"));
         self.nodes[gone].is_destroyed = false;

@@ -159,6 +159,9 @@ impl World {
         let since = |seen: Seen| if seen.state == MemberState::Alive { self.now } else { seen.since };
         match (is_linked, before) {
             (true, _) => Some(Seen { state: MemberState::Alive, since: self.now }),
+            (false, Some(seen)) if seen.state == MemberState::Alive && self.now < seen.since + self.detection_delay => {
+                before
+            }
             (false, None) if !is_known => None,
             (false, before) => {
                 let since = before.map_or(self.now, since);

@@ -30,6 +30,25 @@ impl World {
         if is_inherited && self.nodes[remover].forced.iter().any(was_owned) {
             self.tainted.insert(prefix);
         }
+        if is_inherited {
+            self.tainted.extend(self.untraceable(remover, prefix));
+        }
+    }
+
+    /// The blocks within `prefix` that went to a newcomer whom the remover does not know, from a donor that was removed
+    /// together with a write quorum of its witnesses.
+    fn untraceable(&self, remover: usize, prefix: Ipv4Net) -> Vec<Ipv4Net> {
+        let removed = || self.nodes.iter().filter(|node| node.may_be_removed);
+        let is_lost = |donor: &Node| removed().filter(|node| node.disk.wards.contains_key(&donor.id)).count() >= 2;
+        let has_lost_donor = |block: &&Ipv4Net| {
+            removed().any(|donor| donor.former.iter().any(|own| own.contains(*block)) && is_lost(donor))
+        };
+        let this = &self.nodes[remover];
+        let is_unknown =
+            |node: &usize| *node != remover && !this.seen.contains_key(node) && !this.roster.contains(node);
+        let blocks = (0..self.nodes.len()).filter(is_unknown).flat_map(|node| &self.nodes[node].former);
+        let overlaps = |block: &&Ipv4Net| prefix.contains(*block) || block.contains(&prefix);
+        blocks.filter(overlaps).filter(has_lost_donor).copied().collect()
     }
 
     /// Whether the only node that knew the ring was destroyed.

@@ -75,6 +75,7 @@ pub struct Settings {
 impl Settings {
     pub const STRICT: Self = Self { mode: RecoveryMode::Strict, remove_dead_after: None };
     pub const AVAILABLE: Self = Self { mode: RecoveryMode::Available, remove_dead_after: None };
+    pub const AUTOMATIC: Self = Self { remove_dead_after: Some(meshwork_ipam::DEAD_AFTER), ..Self::AVAILABLE };
 
     pub fn is_strict(self) -> bool {
         self.mode == RecoveryMode::Strict
@@ -89,6 +90,8 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// Message loss in percent.
     pub loss: u64,
+    /// How long a peer still seems alive after it has become unreachable.
+    pub detection_delay: Duration,
     /// Whether commits fail, and processes are killed before, in and after them.
     pub crashes: bool,
     /// Allows all duplicates, for tests with two rings.
@@ -131,6 +134,7 @@ impl World {
             now,
             nodes,
             loss: 0,
+            detection_delay: Duration::ZERO,
             crashes: false,
             separate_rings: false,
             tainted: BTreeSet::new(),

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use ipnet::Ipv4Net;
 use meshwork_identity::Identity;
-use meshwork_ipam::{Init, Ipam, RemovalError, Snapshot};
+use meshwork_ipam::{Init, Ipam, RemovalError, Snapshot, VoterRecord};
 use meshwork_wire::record::{FreeSpaceRecord, PodKey, PodRecord, RemovalRecord, RingBlock, WitnessSetRecord};
 use meshwork_wire::{MemberState, PeerId};
 
@@ -48,6 +48,7 @@ pub enum Request {
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     pub records: Snapshot,
+    pub voters: BTreeMap<PeerId, VoterRecord>,
     pub incarnation: u64,
 }
 
@@ -69,11 +70,14 @@ pub struct Node {
     pub backup: Option<Disk>,
     /// The peers that the daemon has stored, from first contact until it learns of their removal.
     pub roster: BTreeSet<usize>,
+    pub voters: BTreeMap<PeerId, VoterRecord>,
     /// Counts boots; nothing runs while the machine is off.
     pub boot: u8,
     pub is_off: bool,
     /// Permanently off.
     pub is_destroyed: bool,
+    /// Whether a removal completed after it was destroyed.
+    pub is_reclaimed: bool,
     pub ended: Option<Ended>,
     /// The result of the last attempt to remove it.
     pub removal: Option<Result<u64, RemovalError>>,
@@ -125,9 +129,11 @@ impl Node {
             incarnation: 0,
             backup: None,
             roster: BTreeSet::new(),
+            voters: BTreeMap::new(),
             boot: 1,
             is_off: false,
             is_destroyed: false,
+            is_reclaimed: false,
             ended: None,
             removal: None,
             side: 0,
@@ -158,6 +164,16 @@ impl Node {
     /// A superseded process does not publish.
     pub fn is_publishing(&self) -> bool {
         self.is_running() && self.ends_at.is_none()
+    }
+
+    /// Stores the changes of the voter set.
+    pub fn save_voters(&mut self) {
+        let Some(ipam) = self.ipam.as_mut().filter(|_| self.frozen.is_none()) else { return };
+        for (peer, record) in ipam.unsaved_voters() {
+            self.voters.remove(&peer);
+            self.voters.extend(record.map(|record| (peer, record)));
+        }
+        ipam.mark_voters_saved();
     }
 
     /// Discards all volatile state.

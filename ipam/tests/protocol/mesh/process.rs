@@ -45,6 +45,7 @@ impl World {
                 ipam.remember_peers(
                     self.nodes[node].roster.iter().map(|peer| (self.id(*peer), self.nodes[*peer].range)),
                 );
+                ipam.restore_voters(self.nodes[node].voters.clone());
                 self.settings.remove_dead_after.into_iter().for_each(|timeout| ipam.remove_dead_after(timeout));
                 self.nodes[node].ipam = Some(ipam);
             }
@@ -127,7 +128,8 @@ impl World {
     /// Keeps a copy of the disk.
     pub fn back_up(&mut self, node: usize) {
         let this = &mut self.nodes[node];
-        this.backup = Some(Disk { records: this.disk.clone(), incarnation: this.incarnation });
+        this.backup =
+            Some(Disk { records: this.disk.clone(), voters: this.voters.clone(), incarnation: this.incarnation });
     }
 
     /// Stops the machine and restores its backup.
@@ -141,7 +143,7 @@ impl World {
             self.taint(node);
         }
         (self.nodes[node].disk, self.nodes[node].incarnation) = (backup.records, backup.incarnation);
-        self.nodes[node].ended = None;
+        (self.nodes[node].voters, self.nodes[node].ended) = (backup.voters, None);
         (self.nodes[node].is_rolled_back, self.nodes[node].trusts_old_disk) = (true, true);
         if is_unsafe {
             self.taint(node);
@@ -181,6 +183,7 @@ impl World {
             self.end(node, true);
             return self.start(node);
         }
+        self.nodes[node].save_voters();
         self.update_members(node, false);
         if self.is_due(node) {
             self.input(node, Input::Tick);

@@ -133,6 +133,7 @@ impl World {
         let Some(Request::Remove(peer)) = self.answered(node, token) else { return };
         self.stats.removed += u64::from(outcome.is_ok());
         if let Some(peer) = self.index(peer) {
+            self.nodes[peer].is_reclaimed |= outcome.is_ok() && self.nodes[peer].is_destroyed;
             self.nodes[peer].removal = Some(outcome);
         }
     }

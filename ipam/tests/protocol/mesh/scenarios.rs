@@ -15,7 +15,8 @@ struct Scenario {
 
 impl Scenario {
     fn into_schedule(self, kind: FaultModel, seed: u64) -> Schedule {
-        let inits = (0..self.count).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
+        let joined = self.steps.iter().filter(|step| matches!(step.action, Action::Join(_))).count();
+        let inits = (0..self.count - joined).map(|node| if node == 0 { Init::Seed } else { Init::Join }).collect();
         Schedule {
             settings: Settings::STRICT,
             kind,
@@ -32,6 +33,15 @@ impl Scenario {
     fn then(&mut self, action: Action) {
         let seed = self.random.u64(..);
         self.steps.push(Step { action, seed });
+    }
+
+    /// Adds a machine on a node's side of the partition.
+    fn join(&mut self, beside: usize) -> usize {
+        let seconds = self.random.u32(..12);
+        self.then(Action::Join(beside));
+        self.then(Action::Run(seconds));
+        self.count += 1;
+        self.count - 1
     }
 
     /// Starts pods on these nodes, with pauses for block transfers.
@@ -102,11 +112,11 @@ pub fn scenario(bug: Bug, seed: u64) -> Schedule {
     scenario.into_schedule(kind, seed)
 }
 
-/// Correlated faults, which independent random actions almost never produce. Blocks move during a long partition, then
-/// machines die, whole sides lose power, and operators on either side trust disks and remove the dead.
+/// Correlated faults, which independent random actions almost never produce. Nodes join and blocks move during a long
+/// partition, then machines die, whole sides lose power, and operators on either side trust disks and remove the dead.
 pub fn outage(settings: Settings, seed: u64) -> Schedule {
     let mut random = Rng::with_seed(seed);
-    let count = [3, 4, 5, 5, 5, 6, 7][random.usize(..7)];
+    let count = [2, 3, 4, 4, 5, 5, 5, 6, 7][random.usize(..9)];
     let mut scenario = Scenario { random, count, steps: Vec::new() };
     scenario.then(Action::Run(10));
     // The seed owns the most addresses, so it is the likeliest donor.
@@ -115,17 +125,24 @@ pub fn outage(settings: Settings, seed: u64) -> Schedule {
     let (far, near) = others.split_at((count - scenario.random.usize(..2)) / 2);
     far.iter().for_each(|node| scenario.then(Action::Partition(*node)));
     scenario.then(Action::Run(11));
-    scenario.lease(near, 30);
+    let mut near = near.to_vec();
+    for side in [donor].iter().chain(far.first()) {
+        for _ in 0..scenario.random.usize(..4).saturating_sub(1) {
+            let newcomer = scenario.join(*side);
+            near.extend((*side == donor).then_some(newcomer));
+        }
+    }
+    scenario.lease(&near, 30);
     scenario.then(Action::Run(3));
 
     let mut dead = scenario.others(&[donor]);
-    dead.truncate(scenario.random.usize(..(count - 1) / 2));
+    dead.truncate(scenario.random.usize(..((count - 1) / 2).max(1)));
     dead.push(donor);
     dead.iter().for_each(|node| scenario.then(Action::PowerOff(*node)));
     let alive = scenario.others(&dead);
     for _ in 0..2 {
-        for (side, percent) in [(far, 60), (near, 20)] {
-            if scenario.random.u64(..100) < percent {
+        for (side, percent) in [(far, 60), (&near[..], 20)] {
+            if scenario.random.u64(..100) < percent && !side.is_empty() {
                 scenario.then(Action::PowerCycle(side[0]));
                 if scenario.random.u64(..100) < 80 {
                     side.iter().for_each(|node| scenario.then(Action::Trust(*node)));
@@ -142,6 +159,51 @@ pub fn outage(settings: Settings, seed: u64) -> Schedule {
         scenario.lease(&alive, 4);
     }
     Schedule { settings, ..scenario.into_schedule(FaultModel::Safe, seed) }
+}
+
+/// An autoscaling group replaces the machines that it cannot reach, on both sides of a partition. Only a side that had
+/// a majority before may remove the other.
+pub fn autoscaling(seed: u64) -> Schedule {
+    let mut random = Rng::with_seed(seed);
+    let count = 2 + random.usize(..6);
+    let mut scenario = Scenario { random, count, steps: Vec::new() };
+    scenario.then(Action::Run(15));
+    let nodes = scenario.others(&[]);
+    let (far, near) = nodes.split_at(count / 2);
+    far.iter().for_each(|node| scenario.then(Action::Partition(*node)));
+    for _ in 0..4 {
+        let side = if scenario.random.u64(..100) < 70 { far } else { near };
+        match scenario.random.usize(..4) {
+            0 => scenario.then(Action::PowerCycle(side[0])),
+            _ => drop(scenario.join(side[0])),
+        }
+    }
+    scenario.then(Action::Run(70));
+    let kept = if near.len() > far.len() { near } else { &nodes };
+    kept.iter().for_each(|node| scenario.then(Action::ExpectMember(*node)));
+    Schedule { settings: Settings::AUTOMATIC, ..scenario.into_schedule(FaultModel::Safe, seed) }
+}
+
+/// Machines are replaced one by one. Then their last remover dies with other nodes, and the remaining majority reboots.
+pub fn turnover(seed: u64) -> Schedule {
+    let mut random = Rng::with_seed(seed);
+    let count = 3 + random.usize(..5);
+    let mut scenario = Scenario { random, count, steps: Vec::new() };
+    scenario.then(Action::Run(15));
+    let mut alive = scenario.others(&[]);
+    for _ in 0..=scenario.random.usize(..2) {
+        scenario.random.shuffle(&mut alive);
+        let peer = alive[count - 1];
+        scenario.then(Action::Destroy(peer));
+        alive[count - 1] = scenario.join(alive[0]);
+        scenario.then(Action::Run(31));
+        scenario.then(Action::Remove { by: alive[0], peer });
+        scenario.then(Action::Run(11));
+    }
+    let (lost, alive) = alive.split_at((count - 1) / 2);
+    lost.iter().for_each(|node| scenario.then(Action::Destroy(*node)));
+    scenario.then(Action::PowerCycle(alive[0]));
+    Schedule { settings: Settings::AVAILABLE, ..scenario.into_schedule(FaultModel::Safe, seed) }
 }
 
 fn removed_on_both_sides(scenario: &mut Scenario) {

@@ -6,6 +6,9 @@ use meshwork_ipam::Init;
 
 use super::{Bug, Rng, Settings, Stats, World};
 
+/// Limit on joins, because the cost of a schedule grows with the square of its nodes.
+const MAX_NODES: usize = 7;
+
 /// The faults that a schedule may contain. Unless recovery is strict, each also allows duplicates in the blocks of a
 /// node that was rolled back or that runs after its removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +51,11 @@ pub enum Action {
     PowerCycle(usize),
     /// Starts the first stopped node from this index.
     Start(usize),
+    /// Starts a new machine on this node's side of the partition. Actions on it are skipped until then.
+    Join(usize),
+    Destroy(usize),
+    /// Fails if this node has been removed.
+    ExpectMember(usize),
     Partition(usize),
     Heal,
     Freeze(usize),
@@ -66,6 +74,21 @@ pub enum Action {
     Trust(usize),
     BackUp(usize),
     RollBack(usize),
+}
+
+impl Action {
+    /// The highest node that it names.
+    pub fn last_node(self) -> usize {
+        use Action::*;
+        match self {
+            Deliver | Wait(_) | Run(_) | Heal => 0,
+            Sync(one, other) | PartialSync(one, other) => one.max(other),
+            Remove { by, peer } | Force { by, peer } => by.max(peer),
+            Lease { node, .. } | Release { node, .. } | Reconcile(node) | Leave(node) | Trust(node) => node,
+            Kill(node) | PowerOff(node) | PowerCycle(node) | Start(node) | Freeze(node) | Thaw(node) => node,
+            Join(node) | Destroy(node) | ExpectMember(node) | Partition(node) | BackUp(node) | RollBack(node) => node,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +122,7 @@ pub struct Failure {
 impl Schedule {
     pub fn generate(kind: FaultModel, seed: u64, length: usize) -> Self {
         let mut random = Rng::with_seed(seed);
-        let count = 3 + random.usize(..5);
+        let count = 2 + random.usize(..6);
         let first = if random.u64(..100) < 50 { Init::Seed } else { Init::Auto { has_peers: false } };
         let other = if random.u64(..100) < 50 { Init::Join } else { Init::Auto { has_peers: true } };
         let inits = (0..count).map(|node| if node == 0 { first } else { other }).collect();
@@ -108,8 +131,13 @@ impl Schedule {
         let (loss, crashes) = (random.u64(..40), random.u64(..100) < 80);
         let destroyed = if random.u64(..100) < 40 { vec![random.usize(..count)] } else { Vec::new() };
         let mut all: Vec<Action> = Vec::new();
+        let mut joined = count;
         while all.len() < length {
-            all.extend(actions(&mut random, count));
+            if joined < MAX_NODES && random.usize(..length) == 0 {
+                all.push(Action::Join(random.usize(..joined)));
+                joined += 1;
+            }
+            all.extend(actions(&mut random, joined));
         }
         let extra_faults = extra_faults(kind, &mut random, count);
         let mut places: Vec<usize> = extra_faults.iter().map(|_| random.usize(..all.len())).collect();
@@ -202,9 +230,13 @@ fn extra_faults(kind: FaultModel, random: &mut Rng, count: usize) -> Vec<Action>
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, range, inits, loss, crashes, destroyed, steps, .. } = self;
+        let Self { settings, kind, range, inits, loss, crashes, destroyed, steps, .. } = self;
         let actions: Vec<Action> = steps.iter().map(|step| step.action).collect();
-        write!(f, "{kind:?}, {} nodes share {range}, {loss} % of messages lost, crashes: {crashes}, ", inits.len())?;
+        write!(
+            f,
+            "{settings:?}, {kind:?}, {} nodes share {range}, {loss} % of messages lost, crashes: {crashes}, ",
+            inits.len()
+        )?;
         write!(f, "destroyed: {destroyed:?}, {actions:?}")
     }
 }

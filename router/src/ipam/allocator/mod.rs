@@ -118,6 +118,10 @@ impl Allocator {
         );
         let view = Arc::new(ArcSwap::from_pointee(worker::view(&ipam)));
         ipam.remember_peers(store.restored().peers.iter().map(|(id, known)| (*id, known.range4)));
+        match state.voters() {
+            Ok(voters) => ipam.restore_voters(voters),
+            Err(error) => tracing::error!(%error, "failed to read the IPAM voters; counting the block owners instead"),
+        }
         let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view));
         std::thread::Builder::new().name("allocator".into()).spawn(move || worker.run(&receiver))?;
         Ok(Self { requests, view, store })

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use meshwork_ipam::{Change, Decision, Effect, Input, Ipam, Lease, LeaseError, LeaseRequest, LeaveError, RemovalError};
@@ -22,6 +22,12 @@ use crate::store::{Update, WriteReply};
 
 /// Building a view visits the whole ring, so up to this many queued inputs without a local effect share one.
 const MAX_INPUTS_PER_VIEW: usize = 256;
+
+/// Changes of the voter set within this time share one transaction.
+const VOTERS_SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Backoff after a failed write of the voter set.
+const VOTERS_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) enum Request {
     Input(Input),
@@ -56,6 +62,8 @@ pub(super) struct Worker {
     write_error: Option<String>,
     /// Inputs since the view was last built.
     inputs_since_view: usize,
+    /// The earliest time for the next write of the voter set.
+    next_voters_save: Instant,
 }
 
 /// Takes a snapshot.
@@ -88,6 +96,7 @@ impl Worker {
             next_token: 0,
             write_error: None,
             inputs_since_view: 0,
+            next_voters_save: Instant::now(),
         }
     }
 
@@ -97,13 +106,17 @@ impl Worker {
         self.publish_view(Vec::new());
         self.send_event(AddressEvent::Begun);
         loop {
+            if Instant::now() >= self.next_voters_save {
+                self.save_voters();
+            }
             self.update_marker();
             let queued = requests.try_recv();
             if self.inputs_since_view > 0 && !matches!(queued, Ok(Request::Input(_))) {
                 self.publish_view(Vec::new());
             }
             let now = Instant::now();
-            let wake = self.ipam.poll_timeout().unwrap_or(now + RENEW_INTERVAL);
+            let save = self.ipam.unsaved_voters().next().map(|_| self.next_voters_save);
+            let wake = self.ipam.poll_timeout().into_iter().chain(save).min().unwrap_or(now + RENEW_INTERVAL);
             let received =
                 queued.or_else(|_| requests.recv_timeout(wake.saturating_duration_since(now).min(RENEW_INTERVAL)));
             if self.liveness.was_suspended() {
@@ -112,6 +125,7 @@ impl Worker {
             }
             match received {
                 Ok(Request::Handover(handover)) => {
+                    self.save_voters();
                     self.update_marker();
                     let (mut later, owned) = (Vec::new(), self.view.load().status.owned);
                     match handover.run(&self.state, || reject_waiting(requests, &mut later, owned)) {
@@ -126,6 +140,24 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => return self.update_marker(),
             }
         }
+    }
+
+    fn save_voters(&mut self) {
+        let voters: Vec<_> = self.ipam.unsaved_voters().collect();
+        if voters.is_empty() {
+            return;
+        }
+        let interval = match self.record(|state| state.update_voters(&voters)) {
+            Ok(()) => {
+                self.ipam.mark_voters_saved();
+                VOTERS_SAVE_INTERVAL
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to save the IPAM voters; retrying");
+                VOTERS_RETRY_INTERVAL
+            }
+        };
+        self.next_voters_save = Instant::now() + interval;
     }
 
     /// Keeps the liveness marker only while the disk's state is confirmed.
