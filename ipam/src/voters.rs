@@ -98,8 +98,8 @@ impl VoterTable {
 pub(crate) struct Admission {
     /// Whether reachability or removals may have changed since the last review.
     is_stale: bool,
-    /// Peers to admit at `due`. They wait, because a partition that began before they arrived takes time to detect.
-    candidates: BTreeSet<PeerId>,
+    /// When to admit each new peer. It waits, because a partition that began before it arrived takes time to detect.
+    candidates: BTreeMap<PeerId, Instant>,
     due: Option<Instant>,
 }
 
@@ -119,10 +119,21 @@ impl Admission {
             return Updates::new();
         }
         let (peers, table) = (view.peers, view.peers.voter_table());
-        let is_new =
-            |peer: &PeerId| view.shares_range(*peer) && !peers.is_removed(*peer) && !table.get(*peer).is_voter();
-        self.candidates.retain(is_new);
-        let admitted = if is_due && may_change(view) { std::mem::take(&mut self.candidates) } else { BTreeSet::new() };
+        let (may_change, later) = (is_due && may_change(view), view.now + DISCOVERY_TIMEOUT);
+        let mut admitted = BTreeSet::new();
+        let waiting = std::mem::take(&mut self.candidates);
+        for &peer in peers.alive() {
+            if table.get(peer).is_voter() || !view.shares_range(peer) || peers.is_removed(peer) {
+                continue;
+            }
+            let at = waiting.get(&peer).copied().unwrap_or(later);
+            // The first voters are admitted together, so that a majority never depends on the first contact alone.
+            if may_change && (view.now >= at || !table.is_established()) {
+                admitted.insert(peer);
+            } else {
+                self.candidates.insert(peer, if view.now < at { at } else { later });
+            }
+        }
 
         let is_leaving = |peer: &PeerId| peers.is_gone(*peer) && table.get(*peer).retired.is_none();
         let is_certain = |peer: &PeerId| !table.get(*peer).is_voter() || peers.is_settled(view.snapshot, *peer);
@@ -130,15 +141,12 @@ impl Admission {
             peers.removed().iter().copied().filter(is_leaving).partition(is_certain);
         // A minority can defer or force removals too, which must not make it a majority while other voters remain.
         let are_all_here = || table.voters().all(|peer| peers.is_alive(*peer) || peers.is_removed(*peer));
-        if is_due && !unsettled.is_empty() && (may_change(view) || are_all_here()) {
+        if is_due && !unsettled.is_empty() && (may_change || are_all_here()) {
             retired.append(&mut unsettled.extract_if(.., |peer| !view.ring.is_owner(*peer)).collect());
         }
 
-        if self.due.is_none() {
-            self.candidates =
-                peers.alive().iter().copied().filter(|peer| is_new(peer) && !admitted.contains(peer)).collect();
-            self.due = (!self.candidates.is_empty() || !unsettled.is_empty()).then_some(view.now + DISCOVERY_TIMEOUT);
-        }
+        let retry = (!unsettled.is_empty()).then(|| self.due.unwrap_or(later));
+        self.due = self.candidates.values().copied().chain(retry).min();
         updates(view, &admitted, &retired)
     }
 }

@@ -59,6 +59,7 @@ impl Voters {
         let VoterRecord { admitted: Some(_), missed, .. } = table.get(owner) else {
             let unsettled = peers.removed().iter().copied().filter(|peer| !peers.is_settled(view.snapshot, *peer));
             others.extend(unsettled.filter(is_in_range));
+            others.extend(prepare.missing().into_iter().filter(|node| !peers.is_gone(*node)));
             return Self { voters: known_to(view, owner, prepare), others };
         };
         let is_later = |change: Option<u64>| missed.is_some() && change >= missed;
@@ -88,6 +89,16 @@ impl Voters {
         let in_favour = self.voters.iter().filter(|node| agrees(**node)).count();
         in_favour.cmp(&self.iter().filter(|node| !agrees(*node)).count())
     }
+}
+
+/// Whether `remover` may be a newcomer to a minority. After a common reboot, it cannot know of the other side.
+pub(crate) fn is_minority_newcomer(view: &View<'_>, remover: PeerId) -> bool {
+    let is_admitted = remover == view.me || view.peers.voter_table().get(remover).admitted.is_some();
+    if view.is_strict() || is_admitted || view.has_other_range(remover) {
+        return false;
+    }
+    let all = Voters::new(view);
+    all.voters.contains(&view.me) && !all.at_least_half(|node| view.peers.is_reachable(node))
 }
 
 /// The nodes that a peer evidently knew: those that store its record, and those whose records it stores.

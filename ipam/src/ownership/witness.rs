@@ -13,6 +13,7 @@ use meshwork_wire::record::RingBlock;
 use crate::effect::Decision;
 use crate::message::{Message, Promise};
 use crate::ownership::RemovedRecords;
+use crate::ownership::majority::is_minority_newcomer;
 use crate::ownership::record::{Ballot, Block, OwnershipRecord, Transfer, is_plausible_round};
 use crate::ring::blocks::still_owned;
 use crate::ring::map::Ring;
@@ -97,14 +98,16 @@ impl Witness {
         let is_alive = from == owner || view.peers.is_alive(owner);
         let last_seen = if is_alive { view.now } else { view.peers.last_seen(owner).unwrap_or(view.started) };
         let is_complete = !is_reclaiming(view, removed, owner, from) && unpublished(view).count() <= MAX_UNPUBLISHED;
+        // Such a promise counts towards neither a quorum of witnesses nor unanimity.
+        let counts = from == owner || !is_minority_newcomer(view, from);
         let promise = Promise {
             // As the owner's remover, this node may know a later write than as its witness.
             deed: stored.into_iter().chain(removed.committed(owner)).max_by_key(|record| record.rank()).cloned(),
-            is_fresh: is_fresh(view, owner),
+            is_fresh: counts && is_fresh(view, owner),
             // A node without witnesses may have been removed without learning of it.
-            is_proven: view.confirmed && view.snapshot.is_witnessed() && !was_skipped,
+            is_proven: counts && view.confirmed && view.snapshot.is_witnessed() && !was_skipped,
             silence: view.now.duration_since(last_seen).as_millis() as u64,
-            ring: is_complete.then_some(view.published_digest),
+            ring: (counts && is_complete).then_some(view.published_digest),
             untold: unpublished(view).take(MAX_UNPUBLISHED).collect(),
         };
         out.send(from, Message::Testimony { ward: owner, ballot, testimony: promise });

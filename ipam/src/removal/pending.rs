@@ -244,7 +244,10 @@ impl PendingRemoval {
     /// Enters the write phase once the promises suffice.
     fn try_acquire(&mut self, view: &View<'_>, history: &mut History, out: &mut Decision) -> Progress {
         let (peer, Stage::Prepare(prepare)) = (self.peer, &mut self.stage) else { return Progress::Waiting };
-        if let Some(ballot) = prepare.preempted() {
+        // A transfer to the peer stays undecided if the removal shares its round, even with a higher ballot.
+        let is_tie =
+            |ballot: &Ballot| self.is_requested && ballot.writer == peer && ballot.round == prepare.ballot().round;
+        if let Some(ballot) = prepare.preempted().or(prepare.latest().map(|record| record.ballot).filter(is_tie)) {
             self.yield_to(view, history, ballot);
             return Progress::Continue;
         }

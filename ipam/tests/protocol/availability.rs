@@ -168,7 +168,10 @@ fn a_newcomer_does_not_turn_a_minority_into_half() {
         let (mut world, minority) = bypass_witnesses();
         let newcomer = world.add(Init::Join, world.nodes[0].range, 1);
         world.run_for(31);
-        assert_removal_is_deferred(&mut world, if newcomer_removes { newcomer } else { minority[0] });
+        match newcomer_removes {
+            true => assert!(matches!(remove(&mut world, newcomer, 0), Err(RemovalError::Unwitnessed { .. }))),
+            false => assert_removal_is_deferred(&mut world, minority[0]),
+        }
         assert_range_is_reclaimed(world);
     }
 }

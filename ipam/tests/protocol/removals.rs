@@ -108,3 +108,28 @@ fn the_published_blocks_of_an_uncommitted_ring_are_reclaimed() {
     world.check_liveness();
     world.assert_invariants();
 }
+
+/// The recipient dies before gossip announces its round, so its remover first picks the same one.
+#[test]
+fn an_open_transfer_returns_if_gossip_lacks_the_recipients_last_round() {
+    for (donor, recipient) in [(0, 1), (1, 0)] {
+        let mut inits = [Init::Join; 2];
+        inits[donor] = Init::Seed;
+        let mut world = World::new(1, "10.9.0.0/24", &inits, None);
+        world.power_off(recipient);
+        world.run_for(10);
+        world.start(recipient);
+        world.sync(donor, recipient);
+        let is_offered = |world: &World| world.nodes[donor].disk.deed.iter().any(|own| !own.deed.given.is_empty());
+        for _ in 0..1000 {
+            if !is_offered(&world) {
+                world.deliver();
+                world.advance(Duration::from_millis(10));
+            }
+        }
+        assert!(is_offered(&world));
+        world.destroy(recipient);
+        world.converge();
+        world.assert_invariants();
+    }
+}

@@ -140,6 +140,25 @@ fn a_newcomer_removes_peers_that_it_never_met() {
     assert!(lost.into_iter().all(|peer| remove(&mut world, newcomer, peer).unwrap() > 0));
 }
 
+/// After the reboot, gossip shows the newcomer nothing of the majority.
+#[test]
+fn a_newcomer_to_a_rebooted_minority_reclaims_nothing() {
+    let mut world = mesh(7, Settings::AVAILABLE);
+    let far = witnesses(&world, 0);
+    split(&mut world, &far);
+    let recipient = others(&world, &far)[1];
+    claim(&mut world, recipient);
+    world.destroy(0);
+    world.power_cycle(1);
+    far.iter().for_each(|node| world.input(*node, Input::Trust));
+    let newcomer = join(&mut world, 1);
+    world.run_for(20);
+    // The first attempt makes the peer known to the newcomer.
+    assert!(remove(&mut world, far[0], 0).is_err());
+    assert!(remove(&mut world, newcomer, 0).is_err());
+    assert_converges(world);
+}
+
 #[test]
 fn the_survivor_of_two_serves_newcomers_after_trust_and_removal() {
     let mut world = mesh(2, Settings::AVAILABLE);

@@ -14,8 +14,8 @@ use crate::support::wait_for_ping;
 /// Twice the longest sequence of protocol timeouts.
 const DEADLINE: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longer than a daemon defers any write.
-const AT_REST: Duration = Duration::from_secs(3);
+/// Longer than a daemon defers any write. It stores a new voter within 6 s.
+const AT_REST: Duration = Duration::from_secs(7);
 const RANGE_SIZE: u64 = 1 << 20;
 
 /// Runs a scenario for 2, 3 and 5 hosts at once, because it mostly waits.
@@ -54,6 +54,7 @@ fn a_rebooted_host_starts_pods_while_another_is_dead() {
 #[test]
 fn survivors_of_a_power_cut_reconnect_start_pods_and_remove_the_host_they_joined_through() {
     for_each_size("opower", |lab, size| {
+        let id = lab.host(1).get::<Status>("/v1/status").unwrap().peer.id.to_string();
         (1..=size).for_each(|number| lab.reboot(number).unwrap());
         let survivors = &lab.hosts()[1..size.into()];
         survivors.iter().for_each(|host| host.start().unwrap());
@@ -61,15 +62,22 @@ fn survivors_of_a_power_cut_reconnect_start_pods_and_remove_the_host_they_joined
         let pods: Vec<_> = survivors.iter().map(|host| host.pod("new").unwrap()).collect();
         pods[1..].iter().for_each(|pod| wait_for_ping(pod, &pods[0]));
 
-        // One of two hosts is no majority, so it needs the operator, as its warning says.
+        let start_newcomer = || wait_for_ping(&join(lab, 2).pod("new").unwrap(), &pods[0]);
+        let remove = |words: &[&str]| {
+            lab.host(2).meshctl(&[&["peer", "remove", "--timeout", "90"], words].concat()).unwrap();
+            survivors.iter().for_each(|host| wait_until_removed(host, "h1"));
+        };
         if size == 2 {
+            // One of two hosts is no majority, so it needs the operator before it can transfer a block.
             lab.host(2).meshctl(&["ipam", "trust"]).unwrap();
+            wait_until_confirmed(lab.host(2));
+            remove(&["h1", "--wait"]);
+            start_newcomer();
+        } else {
+            survivors.iter().for_each(wait_until_confirmed);
+            start_newcomer();
+            remove(&if size == 3 { ["h1", "--force"] } else { [id.as_str(), "--wait"] });
         }
-        survivors.iter().for_each(wait_until_confirmed);
-        wait_for_ping(&join(lab, 2).pod("new").unwrap(), &pods[0]);
-
-        lab.host(2).meshctl(&["peer", "remove", "h1", "--wait", "--timeout", "90"]).unwrap();
-        survivors.iter().for_each(|host| wait_until_removed(host, "h1"));
         assert_no_duplicates(&lab.hosts()[1..]);
     });
 }

@@ -13,8 +13,9 @@ use super::{SMALL_COUNT, answers, lease, owners, small, state_of, wait_for_one_r
 use crate::support::wait_until;
 
 const TARGET: Duration = Duration::from_secs(10);
-/// Longer than a node defers the write that clears completed block transfers from its witnesses.
-const AT_REST: Duration = Duration::from_secs(3);
+/// Longer than a node defers the write that clears completed block transfers from its witnesses, or the
+/// admission of a voter.
+const AT_REST: Duration = Duration::from_secs(7);
 
 #[test]
 fn one_command_makes_a_destroyed_hosts_addresses_usable() {
