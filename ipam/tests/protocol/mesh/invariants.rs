@@ -12,11 +12,12 @@ use meshwork_wire::record::RingBlock;
 use super::{Node, World};
 
 impl World {
-    /// Whether blocks may legitimately be lost: a machine was destroyed and a disk rolled back, or a node was removed
-    /// after it had forced a removal.
+    /// Whether blocks may legitimately be lost: a machine was destroyed and a disk rolled back, a majority confirmed a
+    /// rolled-back record, or a node was removed after it had forced a removal.
     fn may_lack_space(&self) -> bool {
         let any = |predicate: fn(&Node) -> bool| self.nodes.iter().any(predicate);
         any(|node| node.is_rolled_back) && any(|node| node.is_destroyed)
+            || any(|node| node.has_lost_writes)
             || any(|node| !node.forced.is_empty() && (node.is_destroyed || node.may_be_removed))
     }
 

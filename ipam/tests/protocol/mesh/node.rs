@@ -84,6 +84,8 @@ pub struct Node {
     pub side: usize,
     /// Its disk was rolled back.
     pub is_rolled_back: bool,
+    /// After a rollback, it rewrote its record without a witness that had a later write.
+    pub has_lost_writes: bool,
     /// Whether [`Bug::TrustsOldDisks`] applies to its next start.
     pub trusts_old_disk: bool,
     /// The nodes that it removed by force.
@@ -138,6 +140,7 @@ impl Node {
             removal: None,
             side: 0,
             is_rolled_back: false,
+            has_lost_writes: false,
             trusts_old_disk: false,
             forced: BTreeSet::new(),
             former: BTreeSet::new(),
