@@ -24,8 +24,8 @@ const AGNHOST_ALIASES: [&str; 5] = [
 ];
 
 /// These replace BusyBox's applets.
-const PROGRAMS: [&str; 10] =
-    ["bash", "busybox", "conntrack", "curl", "dig", "getent", "ip", "nc.openbsd", "nslookup", "ss"];
+const PROGRAMS: [&str; 11] =
+    ["bash", "busybox", "conntrack", "curl", "dig", "getent", "ip", "nc.openbsd", "nslookup", "ss", "wget"];
 
 #[test]
 #[ignore = "takes an hour: make conformance"]
@@ -77,6 +77,8 @@ fn agnhost_layer(host: &Host) -> Layer {
     for path in ["/localhost.crt", "/localhost.key"] {
         layer = layer.with(path, key_and_certificate.clone(), 0o644);
     }
+    // The tests expect one attempt, as with BusyBox. Debian's build of that applet crashes on `-T`.
+    layer = layer.with("/etc/wgetrc", "tries = 1\n", 0o644);
     layer.with("/etc/nsswitch.conf", "hosts: files dns\n", 0o644).with_folder("/tmp")
 }
 
