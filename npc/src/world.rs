@@ -63,7 +63,7 @@ pub struct NamedPort {
 /// A node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Its labels.
+    /// Its labels. Keys that start with `overlay ` are internal, and mark overlay addresses.
     pub labels: Labels,
     /// Its addresses.
     pub addresses: BTreeSet<IpAddr>,

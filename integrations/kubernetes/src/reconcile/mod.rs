@@ -170,7 +170,11 @@ fn remove(daemon: &Daemon, uid: &str) {
         Ok(Removed { peer, addresses }) => {
             tracing::info!(peer = peer.nickname, addresses, "removed the peer of a deleted Node");
         }
-        Err(error) => tracing::info!(%error, uid, "cannot remove the peer of a deleted Node yet; retrying"),
+        Err(error) => tracing::warn!(
+            %error,
+            "cannot remove the peer of a deleted Node yet; retrying. If half of the nodes are lost permanently, run \
+             `meshctl peer remove --force {uid}`"
+        ),
     }
 }
 
