@@ -118,8 +118,8 @@ pub enum RemovalError {
     Oneself,
     /// The peer was reachable recently.
     #[error(
-        "cannot remove {0}: it was reachable within the last 30 s; stop it and retry with --wait, or use --force if \
-         it will never return"
+        "cannot remove {0}: this node has not yet seen it unreachable for 30 s; stop it if it is running, and wait \
+         (--wait), or use --force if it will never return"
     )]
     Alive(PeerId),
     /// There is no quorum for the peer's ownership record.

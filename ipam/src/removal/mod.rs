@@ -57,7 +57,8 @@ impl Removals {
     /// Starts a removal that no operator requested.
     pub(crate) fn start_automatic(&mut self, view: &View<'_>, peer: PeerId, trigger: Trigger) {
         if !self.pending.contains_key(&peer) {
-            tracing::info!(%peer, ?trigger, "removing an unreachable peer automatically");
+            let reason = if matches!(trigger, Trigger::Dead) { "dead" } else { "drained" };
+            tracing::info!(%peer, reason, "removing an unreachable peer automatically");
             self.start(view, peer).set_trigger(trigger);
         }
     }

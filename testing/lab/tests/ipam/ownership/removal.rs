@@ -27,7 +27,7 @@ fn one_command_makes_a_destroyed_hosts_addresses_usable() {
 
     let refused = remove(new_owner, &["h3"]);
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(stderr(&refused).contains("(h3): it was reachable within the last 30 s"), "{refused:?}");
+    assert!(stderr(&refused).contains("(h3): this node has not yet seen it unreachable"), "{refused:?}");
     let started = Instant::now();
     let removed = remove(new_owner, &["h3", "--force"]);
     assert!(removed.status.success(), "{removed:?}");
