@@ -20,7 +20,9 @@ const TARGET: Duration = Duration::from_secs(1);
 #[test]
 fn a_wall_clock_that_jumps_by_a_year_changes_no_link_lease_or_path() {
     let clock = Clock::new("bljump");
-    let lab = clock.of(2, Lab::build("bljump").unwrap().hosts(2)).up().unwrap();
+    // With one address per host, only the clock could change a path.
+    let ipv4_only = |lab: Builder, host| lab.flags(host, &["--listen", "0.0.0.0:6783"]);
+    let lab = clock.of(2, (1..=2).fold(Lab::build("bljump").unwrap().hosts(2), ipv4_only)).up().unwrap();
     let (other, node) = (lab.host(1), lab.host(2));
     let pods = [other.pod("one").unwrap(), node.pod("two").unwrap()];
     let before = [State::of(other), State::of(node)];

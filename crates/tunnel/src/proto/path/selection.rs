@@ -274,7 +274,13 @@ impl PathSelector {
             ProbeReason::Failover => is_later && candidate.probes.rtt().is_none(),
             _ => candidate.hold_down_until.is_some_and(|until| until > now),
         };
-        for candidate in self.list.iter_mut().filter(|candidate| !in_use.is_on(candidate) && !rests(candidate)) {
+        let has_alternative = self.list.iter().any(|candidate| !in_use.is_on(candidate) && !rests(candidate));
+        // A comparison probes the active path too. Its only earlier sample may have waited for a CPU.
+        let is_probed = |candidate: &&mut Candidate| match in_use.is_on(candidate) {
+            true => need == ProbeReason::Compare && has_alternative,
+            false => !rests(candidate),
+        };
+        for candidate in self.list.iter_mut().filter(is_probed) {
             let probe_count = match need {
                 ProbeReason::Failover => 1,
                 ProbeReason::Direct if candidate.is_direct() => candidate.validation_probes(),

@@ -116,3 +116,14 @@ fn a_moved_circuit_drops_the_source_address_of_its_old_hop() {
     candidates.move_label(Label(7), Some(new.without_label()));
     assert_eq!(candidates.iter().map(|candidate| candidate.endpoint).collect::<Vec<_>>(), [new]);
 }
+
+#[test]
+fn a_comparison_samples_the_active_path_at_the_same_time() {
+    let (active, other, now) = (endpoint(1, None), endpoint(2, None), Instant::now());
+    for (need, probed) in [(ProbeReason::Compare, vec![active, other]), (ProbeReason::Failover, vec![other])] {
+        let mut candidates = PathSelector::default();
+        candidates.update(&[active.address, other.address], None, FULL, now);
+        candidates.plan(need, on(Some(active)), now);
+        assert_eq!(candidates.due(now), probed);
+    }
+}
