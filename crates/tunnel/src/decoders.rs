@@ -396,6 +396,12 @@ pub fn fragmented(read: &[u8], mtu: usize) -> Vec<Vec<u8>> {
     ip_fragments(read, mtu, 1).unwrap_or_default()
 }
 
+/// Whether a worker may send the TCP acknowledgement `later` in place of `earlier`.
+#[must_use]
+pub fn supersedes(later: &[u8], earlier: &[u8]) -> bool {
+    crate::packet::acks::supersedes(later, earlier)
+}
+
 /// Coalesces packets as a worker does. Returns the packet count and bytes of each write.
 #[must_use]
 pub fn joined(packets: &[Vec<u8>]) -> Vec<(usize, Vec<u8>)> {

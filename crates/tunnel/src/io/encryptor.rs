@@ -13,6 +13,7 @@ use crate::io::shared::{Event, Shared, lock};
 use crate::io::sockets::LaneSockets;
 use crate::lane::{FLAG_LANE_PORT, Lane};
 use crate::packet;
+use crate::packet::acks;
 use crate::packet::batch::Batch;
 use crate::packet::ecn::{ECN_MASK, traffic_class};
 use crate::packet::fragments::{self, MAX_FRAGMENTS, fragment_layout};
@@ -71,6 +72,8 @@ pub(crate) struct Encryptor<'a> {
     /// counter once per batch.
     deferred: Vec<(u8, Range<usize>)>,
     deferred_plaintext: Vec<u8>,
+    /// The acknowledgements that the last deferred packet has replaced.
+    replaced_acks: u8,
 }
 
 impl<'a> Encryptor<'a> {
@@ -87,6 +90,7 @@ impl<'a> Encryptor<'a> {
             send_lock: None,
             deferred: Vec::new(),
             deferred_plaintext: Vec::new(),
+            replaced_acks: 0,
         }
     }
 
@@ -127,7 +131,12 @@ impl<'a> Encryptor<'a> {
         }
         let packet = read.get_mut(VNET_HEADER_LEN..)?;
         if datagrams == 1 {
-            segmenter.for_each(packet, |flags, padded| self.defer(path, flags, fitting(padded, path.mtu)))?;
+            let mut is_added = false;
+            segmenter
+                .for_each(packet, |flags, padded| is_added = self.defer(path, flags, fitting(padded, path.mtu)))?;
+            if !is_added {
+                return Some(());
+            }
         } else {
             self.seal_deferred();
             let Some(mut counter) = path.session.reserve(datagrams as u64) else {
@@ -183,10 +192,31 @@ impl<'a> Encryptor<'a> {
         }
     }
 
-    fn defer(&mut self, path: &Path, flags: u8, plaintext: &[u8]) {
-        let Some(place) = self.append(path, plaintext) else { return };
-        self.deferred.push((self.data_flags(flags), place));
+    /// Returns whether the batch has grown.
+    fn defer(&mut self, path: &Path, flags: u8, plaintext: &[u8]) -> bool {
+        let flags = self.data_flags(flags);
+        if self.replace_ack(flags, plaintext) {
+            return false;
+        }
+        let Some(place) = self.append(path, plaintext) else { return false };
+        self.deferred.push((flags, place));
         self.deferred_plaintext.extend_from_slice(plaintext);
+        self.replaced_acks = 0;
+        true
+    }
+
+    /// Overwrites the last deferred packet if `plaintext` makes it redundant.
+    fn replace_ack(&mut self, flags: u8, plaintext: &[u8]) -> bool {
+        let fits =
+            |(last, place): &(u8, Range<usize>)| *last == flags && place.len() == plaintext.len() + SEALED_OVERHEAD;
+        if self.replaced_acks >= acks::MAX_REPLACED || !self.deferred.last().is_some_and(fits) {
+            return false;
+        }
+        let last = self.deferred_plaintext.rchunks_exact_mut(plaintext.len().max(1)).next();
+        let Some(last) = last.filter(|last| acks::supersedes(plaintext, last)) else { return false };
+        last.copy_from_slice(plaintext);
+        self.replaced_acks += 1;
+        true
     }
 
     fn seal_deferred(&mut self) {

@@ -17,17 +17,33 @@ const POLLS_BEFORE_SLEEP: usize = 3;
 /// A packet after a sleep this long is probably alone. Polling would then delay the process that replies.
 const LONG_SLEEP: Duration = Duration::from_millis(1);
 
+/// How long a worker with a backlog runs before it yields. On a saturated host, a packet that has passed the flow queues
+/// would otherwise wait a whole time slice for the next thread on its path.
+const MAX_RUN: Duration = Duration::from_micros(600);
+
 /// Waits for packets: polls briefly, then sleeps.
 pub(crate) struct Poller {
     pub(crate) set: ReadySet,
     busy_poll: Duration,
     /// The last wait was a long sleep.
     was_idle: bool,
+    running_since: Instant,
 }
 
 impl Poller {
     pub(crate) fn new(shared: &Shared) -> io::Result<Self> {
-        Ok(Self { set: ReadySet::new(&shared.wake)?, busy_poll: shared.options.busy_poll, was_idle: true })
+        let set = ReadySet::new(&shared.wake)?;
+        Ok(Self { set, busy_poll: shared.options.busy_poll, was_idle: true, running_since: Instant::now() })
+    }
+
+    /// Like [`Self::wait`], for a caller that has a backlog and must not sleep.
+    fn poll(&mut self) -> io::Result<u64> {
+        self.was_idle = false;
+        if self.running_since.elapsed() >= MAX_RUN {
+            thread::yield_now();
+            self.running_since = Instant::now();
+        }
+        self.set.poll()
     }
 
     /// Returns the masks of the ready descriptors, or 0 if interrupted.
@@ -38,13 +54,15 @@ impl Poller {
             // The caller has just found its sources empty. Running their producers first makes the next batch larger.
             thread::yield_now();
             if let ready @ 1.. = self.set.poll()? {
+                self.running_since = Instant::now();
                 return Ok(ready);
             }
             polls = polls.saturating_sub(1);
         }
         let asleep = Instant::now();
         let ready = self.set.wait()?;
-        self.was_idle = asleep.elapsed() >= LONG_SLEEP;
+        self.running_since = Instant::now();
+        self.was_idle = self.running_since - asleep >= LONG_SLEEP;
         Ok(ready)
     }
 }
@@ -79,10 +97,7 @@ pub(crate) fn run(shared: &Shared, lanes: &LaneSockets, number: usize) -> io::Re
         let mut ready = match (shared.is_stopping(), inbound.has_backlog() || outbound.has_backlog()) {
             (true, false) => return Ok(()),
             (true, true) => 0,
-            (false, true) => {
-                poller.was_idle = false;
-                poller.set.poll()?
-            }
+            (false, true) => poller.poll()?,
             (false, false) => poller.wait()?,
         };
         for (lane, socket) in sockets.iter().filter(|(lane, _)| ready & socket_mask(*lane) != 0) {

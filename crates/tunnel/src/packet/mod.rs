@@ -1,5 +1,6 @@
 //! Bounds-checked parsing and rewriting of untrusted inner packets.
 
+pub(crate) mod acks;
 pub(crate) mod batch;
 pub(crate) mod coalesce;
 pub(crate) mod ecn;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use meshwork_identity::{Secret, Secrets};
 use meshwork_router::paths::vxlan::probe::{Probe, ProbeKeys};
 use meshwork_sys::tun::{GsoKind, VnetHeader};
-use meshwork_tunnel::decoders::{DEVICE_HEADER, Ear, cut, fragmented, is_whole, joined, like};
+use meshwork_tunnel::decoders::{DEVICE_HEADER, Ear, cut, fragmented, is_whole, joined, like, supersedes};
 use meshwork_wire::PeerId;
 
 use crate::input::{Input, of_kind, part, parts};
@@ -121,8 +121,11 @@ pub(super) fn packets(bytes: &[u8]) {
         assert!(partial.count() == 0 || pieces.iter().all(|(_, piece)| is_whole(piece)));
         return;
     }
-    let packets: Vec<Vec<u8>> =
-        input.parts().into_iter().map(<[u8]>::to_vec).filter(|packet| is_whole(packet)).collect();
+    let parts = input.parts();
+    let packets: Vec<Vec<u8>> = parts.iter().copied().map(<[u8]>::to_vec).filter(|packet| is_whole(packet)).collect();
+    for pair in parts.windows(2) {
+        assert!(!(supersedes(pair[0], pair[1]) && supersedes(pair[1], pair[0])), "only the higher ACK is kept");
+    }
     let mut rest = packets.as_slice();
     for (count, write) in joined(&packets) {
         // Packets without a transport are not written at all.

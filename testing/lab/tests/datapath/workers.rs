@@ -177,3 +177,44 @@ fn ecn_crosses_the_tunnel_and_dscp_is_copied_on_request() {
         set_rule(&lab, "accept");
     }
 }
+
+/// Sends a pure TCP ACK from the first to the second address for each further argument.
+const SEND_ACKS: &str = "
+import socket, struct, sys
+source, destination, *numbers = sys.argv[1:]
+sender = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+for number in numbers:
+    header = struct.pack('!HHIIBBH', 40000, 9, 1, int(number), 0x50, 0x10, 512)
+    covered = socket.inet_aton(source) + socket.inet_aton(destination) + struct.pack('!HH', 6, 20) + header
+    checksum = -int.from_bytes(covered, 'big') % 0xffff
+    sender.sendto(header + struct.pack('!HH', checksum, 0), (destination, 0))
+";
+
+#[test]
+fn a_backlog_of_acks_is_filtered_but_duplicates_arrive() {
+    let lab = Lab::build("acks").unwrap().hosts(2).up().unwrap();
+    let [from, to] = [1, 2].map(|number| lab.host(number).pod("pod").unwrap());
+    Flows::new(&from, &to, Pod::ipv4).exchange(0);
+    let addresses = [&from, &to].map(|pod| pod.ipv4().unwrap().to_string());
+    // Sends the ACKs and a last one with the number 99 as one backlog. Returns how many of the nine arrive.
+    let arriving = |numbers: [u32; 8]| {
+        let script = "add table ip test; delete table ip test; add table ip test; \
+             add chain ip test watch { type filter hook prerouting priority raw; }; \
+             add rule ip test watch tcp dport 9 counter; add rule ip test watch tcp dport 9 tcp ackseq 99 counter; \
+             add rule ip test watch tcp dport 9 drop";
+        to.exec(["nft", script]).unwrap();
+        let numbers = numbers.into_iter().chain([99]).map(|number| number.to_string());
+        let arguments = ["python3", "-c", SEND_ACKS].map(String::from).into_iter().chain(addresses.clone());
+        lab.host(1).pause().unwrap();
+        from.exec(arguments.chain(numbers)).unwrap();
+        lab.host(1).resume().unwrap();
+        let counter = |rule: usize| -> u32 {
+            let listing = to.exec(["nft", "list table ip test"]).unwrap();
+            listing.split("packets ").nth(rule).unwrap().split(' ').next().unwrap().parse().unwrap()
+        };
+        wait_until("the last ACK", || counter(2) == 1);
+        counter(1)
+    };
+    assert_eq!(arriving([1, 2, 3, 4, 5, 6, 7, 8]), 3, "one ACK replaces at most three");
+    assert_eq!(arriving([10; 8]), 8, "only the last duplicate is replaced, by the higher ACK");
+}

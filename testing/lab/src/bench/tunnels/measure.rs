@@ -18,8 +18,9 @@ pub(super) const TCP_SECONDS: u32 = 5;
 /// Duration of secondary or low-variance measurements.
 pub(super) const SHORT_SECONDS: u32 = 3;
 pub(super) const STREAMS: u32 = 4;
-pub(super) const PINGS: u32 = 400;
-const PING_EVERY: Duration = Duration::from_millis(5);
+pub(super) const PINGS: u32 = 200;
+/// At shorter intervals ping busy-waits, which takes a core from the tunnel.
+const PING_EVERY: Duration = Duration::from_millis(10);
 /// How long background load is sampled.
 const QUIET: Duration = Duration::from_secs(2);
 /// `USER_HZ`, the unit of `/proc/stat`, which is fixed by the kernel ABI.

@@ -166,7 +166,7 @@ impl Report<'_> {
              {SHORT_SECONDS} s, counted at the receiver.\n\
              - QUIC-like: {}-byte datagrams, {} per system call (UDP_SEGMENT and UDP_GRO), with at most {} in \
              flight, for {SHORT_SECONDS} s, counted at the receiver.\n\
-             - RTT: {PINGS} pings at 5 ms intervals on an idle machine. No samples are discarded.\n\
+             - RTT: {PINGS} pings at 10 ms intervals on an idle machine. No samples are discarded.\n\
              - Loss and reordering: {IMPAIRED_PERCENT}% of packets in each direction of one host's link are dropped by \
              nftables or delayed 5 ms by a link emulator. GSO is disabled.\n\
              - Flood: another host sends {} 160-byte datagrams per second, half forged handshakes and half \

@@ -5,6 +5,7 @@
 
 use std::io::IoSlice;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -22,9 +23,10 @@ const FLOWS: usize = 500;
 const BATCHES: usize = 4;
 const DATAGRAM: usize = 1360;
 const BATCH_BYTES: usize = 44 * DATAGRAM;
-/// The end is not timed, because one worker finishes first.
-const TIMED_BYTES: usize = FLOWS * BATCHES * BATCH_BYTES * 4 / 5;
-const REPETITIONS: usize = 3;
+const TOTAL_BYTES: usize = FLOWS * BATCHES * BATCH_BYTES;
+/// The start is not timed because all the daemon's threads wake up, and the end because one worker finishes first.
+const TIMED_BYTES: Range<usize> = TOTAL_BYTES / 6..TOTAL_BYTES * 3 / 4;
+const REPETITIONS: usize = 7;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Columns of `/proc/net/dev`, after the name.
@@ -70,13 +72,17 @@ fn drain_rate(host: &Host, device: &str, column: usize) -> Result<f64> {
     };
     let (before, start) = (counter()?, Instant::now());
     host.resume()?;
+    let mut first = (0, Duration::ZERO);
     while start.elapsed() < TIMEOUT {
         thread::sleep(SAMPLE_INTERVAL);
         let (bytes, elapsed) = (counter()? - before, start.elapsed());
-        if bytes >= TIMED_BYTES {
+        if bytes >= TIMED_BYTES.end {
             // The remainder must not compete with the next measurement.
-            thread::sleep(elapsed / 2);
-            return Ok(bytes as f64 * 8.0 / 1e9 / elapsed.as_secs_f64());
+            thread::sleep(elapsed);
+            return Ok((bytes - first.0) as f64 * 8.0 / 1e9 / elapsed.saturating_sub(first.1).as_secs_f64());
+        }
+        if first.0 < TIMED_BYTES.start {
+            first = (bytes, elapsed);
         }
     }
     Err(Error::Unproven(format!("{} did not forward the queued packets to {device}", host.number())))

@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::traffic::iperf::Iperf;
 
 pub(super) const STREAMS: u32 = 16;
-/// Few enough to end before the competing streams: ping slows to 10 ms intervals while replies are outstanding.
-const PINGS_PER_SECOND: u32 = 80;
+/// Few enough to end before the competing streams, although the kernel rounds ping's interval up to timer ticks.
+const PINGS_PER_SECOND: u32 = 50;
 /// The time that [`Iperf::saturate`] does not count.
 const WARM_UP: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
