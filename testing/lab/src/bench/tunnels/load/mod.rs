@@ -74,7 +74,21 @@ enum Scenario {
 pub fn run(options: &Options) -> Result<()> {
     interrupt::end_lab_on_signal(&LabName::new(&options.name)?)?;
     let is_wanted = |scenario: &&Scenario| options.only.is_empty() || options.only.contains(scenario);
-    let hosts = if is_wanted(&&Scenario::FanOut) { 1 + RECEIVERS } else { 2 };
+    let wanted = Scenario::value_variants().iter().filter(is_wanted);
+    // Fan-out gets its own lab: further hosts would use CPU time, and offer relays around a paused daemon.
+    let (fan_out, pairs): (Vec<_>, Vec<_>) = wanted.partition(|scenario| **scenario == Scenario::FanOut);
+    let mut rounds = vec![Round::default(); options.rounds.into()];
+    for (hosts, scenarios) in [(2, pairs), (1 + RECEIVERS, fan_out)] {
+        if !scenarios.is_empty() {
+            run_lab(options, hosts, &scenarios, &mut rounds)?;
+        }
+    }
+    let text = report::render(&rounds, options.seconds);
+    say!("\n{text}");
+    options.results.iter().try_for_each(|path| super::write(path, &text))
+}
+
+fn run_lab(options: &Options, hosts: u16, scenarios: &[Scenario], rounds: &mut [Round]) -> Result<()> {
     let mut builder = Lab::build(&options.name)?.hosts(hosts);
     for host in (1..=2).filter_map(HostNumber::new) {
         // With more addresses, the mesh would escape a lossy underlay through a baseline's tunnel.
@@ -85,10 +99,9 @@ pub fn run(options: &Options) -> Result<()> {
     let pods = lab.hosts().iter().map(|host| host.pod("mesh")).collect::<Result<_>>()?;
     let baselines = Baselines::set_up(&lab, &options.cache, &COMPARED)?;
     let testbed = Testbed { lab: &lab, pods, baselines, seconds: options.seconds };
-    let mut rounds = vec![Round::default(); options.rounds.into()];
     // Scaling replaces the daemons, so it must follow all rounds of the other scenarios.
-    for &scenario in Scenario::value_variants().iter().filter(is_wanted) {
-        for round in &mut rounds {
+    for &scenario in scenarios {
+        for round in &mut *rounds {
             for datapath in testbed.datapaths(scenario) {
                 let samples = testbed.measure(scenario, datapath)?;
                 say!("  {:10} {:22} {}", format!("{scenario:?}"), datapath.shown(), Shown(&samples));
@@ -96,9 +109,6 @@ pub fn run(options: &Options) -> Result<()> {
             }
         }
     }
-    let text = report::render(&rounds, options.seconds);
-    say!("\n{text}");
-    options.results.iter().try_for_each(|path| super::write(path, &text))?;
     drop(testbed);
     lab.down()
 }
