@@ -21,11 +21,13 @@ mod pods;
 mod policy;
 mod progress;
 mod remove;
+mod report;
 mod resolver;
 mod resource;
 mod secret;
 mod service;
 mod style;
+mod subprocess;
 mod table;
 mod units;
 

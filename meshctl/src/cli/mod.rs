@@ -13,6 +13,7 @@ use meshwork_npc::names::{self, NameError};
 use crate::help::{self, examples};
 use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
+use crate::report::ReportArguments;
 use crate::service::{ExportedPort, port};
 
 /// Inspect and control the Meshwork node on this host
@@ -137,6 +138,12 @@ pub(crate) enum Command {
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
+    /// Write a support archive of this node's state, without secrets
+    ///
+    /// Works while meshd is down. The archive's manifest.json lists what could not be collected, and why. --timeout
+    /// limits the whole collection.
+    #[command(after_help = examples(&["report", "report node-1.tar.gz"]))]
+    Report(ReportArguments),
     /// List multicast groups, subscribers, senders and drops
     Multicast,
     /// Inspect and repair IP address allocation

@@ -9,10 +9,7 @@ use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_pod_network::{CONFIG_MAPS, ClusterNetworks, SYSTEM_NAMESPACE, controller_manager_pod};
 use serde_json::Value;
 
-use super::{Invocation, NodePod, is_ready};
-
-/// Label selector for Meshwork's objects.
-const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
+use super::{Invocation, NodePod, SELECTOR, is_ready};
 
 /// Minimum kernel version.
 const MIN_KERNEL: (u32, u32) = (5, 14);

@@ -4,6 +4,7 @@
 //! pod.
 
 mod install;
+mod report;
 
 use std::ffi::OsStr;
 use std::process::{Command, ExitCode, Stdio};
@@ -17,6 +18,9 @@ use crate::output::{print, text_to_stdout};
 
 /// The binary name by which kubectl finds the plugin.
 pub(crate) const NAME: &str = "kubectl-meshwork";
+
+/// Label selector for Meshwork's objects.
+const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
 
 /// Label selector for the daemon's pods.
 const DAEMON_SELECTOR: &str = "app.kubernetes.io/name=meshwork,app.kubernetes.io/component=node";
@@ -78,6 +82,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Check { command: CheckCommand::Install { flags } }, None) => {
             check_install(&invocation, &cli.global, flags)
         }
+        (cli::Command::Report(arguments), _) => report::run(&invocation, &cli.global, arguments).map(|()| true),
         // Any node can create the invitation.
         (cli::Command::Invite(_), None) => run_on_one(&invocation),
         (_, None) => run_on_all(&invocation, cli.global.output),
@@ -119,6 +124,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
+            Some("report") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }
@@ -249,6 +255,7 @@ mod tests {
         assert!(read("status -o json").is_ok());
         assert!(read("status peers").is_ok() && read("ps").is_ok() && read("drain --help").is_ok());
         assert!(read("ipam -o json").is_ok() && read("dns lookup web").is_ok());
+        assert!(read("report").is_ok() && read("report out.tar.gz").is_ok());
         assert!(read("invite --address east.example").is_ok());
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");

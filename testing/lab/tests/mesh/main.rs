@@ -18,6 +18,7 @@ mod links;
 mod nat;
 mod partition;
 mod random_bytes;
+mod report;
 mod rootless;
 mod three_hosts;
 mod untrusted_clients;

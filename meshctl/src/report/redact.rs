@@ -1,0 +1,44 @@
+//! Removes credentials that an operator has pasted into a name, a record or a flag.
+
+const MARK: &str = "[redacted]";
+
+const INVITATION_PREFIX: &str = "meshwork+";
+
+/// The length of a mesh secret. Container IDs have it too, which is why only logs are filtered by length.
+const SECRET_DIGITS: usize = 64;
+
+/// Replaces invitations. JSON stays valid, because an invitation contains no quote or backslash.
+pub(super) fn text(text: &str) -> String {
+    let in_invitation = |c: char| c.is_ascii_alphanumeric() || "+/.-_:%[]".contains(c);
+    let (mut redacted, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((before, invitation)) = rest.split_once(INVITATION_PREFIX) {
+        redacted.extend([before, MARK]);
+        rest = invitation.trim_start_matches(in_invitation);
+    }
+    redacted + rest
+}
+
+/// Replaces invitations and everything that has the form of a secret.
+pub(super) fn log(log: &str) -> String {
+    let mut redacted = String::with_capacity(log.len());
+    for piece in text(log).split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
+        let rest = piece.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+        redacted.extend(if piece.len() - rest.len() >= SECRET_DIGITS { [MARK, rest] } else { ["", piece] });
+    }
+    redacted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invitations_are_replaced_everywhere_and_secrets_in_logs() {
+        let (secret, peer) = ("aB".repeat(32), "1f".repeat(16));
+        let json = format!(r#"["meshwork+sum0123abcd+{secret}+[fd00::1]:7+10.32.0.0/12","meshwork+{secret}","é"]"#);
+        assert_eq!(text(&json), r#"["[redacted]","[redacted]","é"]"#);
+        let line = format!("{peer} é'{secret}' {secret}");
+        assert_eq!(text(&line), line);
+        assert_eq!(log(&line), format!("{peer} é'[redacted]' [redacted]"));
+    }
+}
