@@ -48,6 +48,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Invite(arguments) => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),
         Command::Map { file } => map::map(global, &client, file.as_deref()),
+        Command::Ui(arguments) => done(crate::ui::run(global, &client, arguments)),
         Command::Report(arguments) => done(crate::report::run(global, &client, arguments)),
         Command::Multicast => show(global, &client, table::multicast),
         Command::Drain => drain::drain(global, &client),

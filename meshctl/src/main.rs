@@ -29,6 +29,7 @@ mod service;
 mod style;
 mod subprocess;
 mod table;
+mod ui;
 mod units;
 
 use std::path::Path;

@@ -15,6 +15,7 @@ use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
 use crate::report::ReportArguments;
 use crate::service::{ExportedPort, port};
+use crate::ui::UiArguments;
 
 /// Inspect and control the Meshwork node on this host
 #[derive(Debug, Parser)]
@@ -138,6 +139,12 @@ pub(crate) enum Command {
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
+    /// Serve a live, read-only page of the mesh on loopback
+    ///
+    /// Prints the page's address, which contains an access token, and runs until interrupted. To view it from another
+    /// machine, forward the port with `ssh -L`.
+    #[command(after_help = examples(&["ui", "ui --port 8080"]))]
+    Ui(UiArguments),
     /// Write a support archive of this node's state, without secrets
     ///
     /// Works while meshd is down. The archive's manifest.json lists what could not be collected, and why. --timeout

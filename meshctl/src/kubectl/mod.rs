@@ -5,6 +5,7 @@
 
 mod install;
 mod report;
+mod ui;
 
 use std::ffi::OsStr;
 use std::process::{Command, ExitCode, Stdio};
@@ -48,7 +49,7 @@ const USAGE: &str = "Usage: kubectl meshwork [--context CONTEXT] [--kubeconfig F
     Run `meshctl COMMAND` on every node of the cluster, or on one. Commands that change state need --node.";
 
 /// The plugin's command line.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Invocation {
     /// Arguments for kubectl.
     cluster: Vec<String>,
@@ -83,6 +84,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
             check_install(&invocation, &cli.global, flags)
         }
         (cli::Command::Report(arguments), _) => report::run(&invocation, &cli.global, arguments).map(|()| true),
+        (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
         // Any node can create the invitation.
         (cli::Command::Invite(_), None) => run_on_one(&invocation),
         (_, None) => run_on_all(&invocation, cli.global.output),
@@ -124,7 +126,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("report") => Ok(invocation),
+            Some("report" | "ui") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }
@@ -179,6 +181,11 @@ impl Invocation {
         }
         Ok(pods)
     }
+
+    /// The first ready pod, or else the first running one.
+    fn any_pod(&self) -> anyhow::Result<NodePod> {
+        self.pods()?.into_iter().min_by_key(|pod| !pod.ready).context("no running meshd pod was found")
+    }
 }
 
 /// One running pod per node, preferring a ready one: a node has two during a takeover.
@@ -209,9 +216,11 @@ fn check_install(invocation: &Invocation, global: &Global, flags: &[String]) -> 
 }
 
 fn run_on_one(invocation: &Invocation) -> anyhow::Result<bool> {
-    let pods = invocation.pods()?;
-    let pod = pods.iter().find(|pod| pod.ready).or(pods.first()).context("no running meshd pod was found")?;
-    Ok(invocation.in_pod(pod, &invocation.arguments).status().context("cannot run kubectl")?.success())
+    Ok(invocation
+        .in_pod(&invocation.any_pod()?, &invocation.arguments)
+        .status()
+        .context("cannot run kubectl")?
+        .success())
 }
 
 /// Prints each node's output. JSON is merged into one object, keyed by node name.
@@ -255,7 +264,7 @@ mod tests {
         assert!(read("status -o json").is_ok());
         assert!(read("status peers").is_ok() && read("ps").is_ok() && read("drain --help").is_ok());
         assert!(read("ipam -o json").is_ok() && read("dns lookup web").is_ok());
-        assert!(read("report").is_ok() && read("report out.tar.gz").is_ok());
+        assert!(read("report").is_ok() && read("report out.tar.gz").is_ok() && read("ui").is_ok());
         assert!(read("invite --address east.example").is_ok());
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");

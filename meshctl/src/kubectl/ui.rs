@@ -1,0 +1,35 @@
+//! `kubectl meshwork ui`: serves the page on this machine, with snapshots from one node's pod.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+
+use super::{Invocation, NodePod};
+use crate::cli::Global;
+use crate::subprocess;
+use crate::ui::{self, Cache, MAX_SNAPSHOT_BYTES, UiArguments};
+
+/// Each snapshot is a `kubectl exec`, which the API server proxies and may record in its audit log.
+const CACHE_LIFETIME: Duration = Duration::from_secs(5);
+
+pub(super) fn run(invocation: &Invocation, global: &Global, arguments: &UiArguments) -> anyhow::Result<()> {
+    let first = invocation.any_pod()?;
+    let invocation = Invocation { node: Some(first.node.clone()), ..invocation.clone() };
+    let (mut working, timeout) = (Some(first), global.timeout());
+    let take = move || {
+        // After a failure the pod is looked up again, because an upgrade replaces it.
+        let pod = working.take().map_or_else(|| invocation.any_pod(), Ok)?;
+        let snapshot =
+            snapshot(&invocation, &pod, timeout).with_context(|| format!("cannot read node {}", pod.node))?;
+        working = Some(pod);
+        Ok(snapshot)
+    };
+    ui::serve(global, arguments, Cache::new(CACHE_LIFETIME, take)?)
+}
+
+fn snapshot(invocation: &Invocation, pod: &NodePod, timeout: Duration) -> anyhow::Result<String> {
+    let mut kubectl = invocation.in_pod(pod, &["ui", "--snapshot"]);
+    let output = subprocess::run(&mut kubectl, timeout, MAX_SNAPSHOT_BYTES).context("cannot run kubectl")?;
+    ensure!(output.status.success(), subprocess::failure(&output));
+    Ok(String::from_utf8(output.stdout)?)
+}
