@@ -151,6 +151,13 @@ test-nft: build
 	$(ROOT) testing/lab/vm/nft-versions $(BIN) \
 		$(foreach release,bullseye bookworm trixie,"$$(scripts/nft-bundle $(release) "$$(dpkg --print-architecture)")")
 
+# Tests the page of `meshctl ui` in headless Chromium. SCREENSHOTS can name a directory for pictures. Not part of CI.
+.PHONY: test-ui
+test-ui:
+	@scripts/setup ui
+	scripts/build dev $(TEST_BIN)
+	MESHCTL=$(TEST_BIN)/meshctl node meshctl/ui/tests/page.test.js
+
 # Installs HEAD with `cargo install --git` and runs a mesh from the result.
 test-install:
 	@scripts/setup demo
