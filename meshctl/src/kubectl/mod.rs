@@ -16,6 +16,7 @@ use serde_json::{Map, Value};
 
 use crate::cli::{self, CheckCommand, Cli, Format, Global};
 use crate::output::{print, text_to_stdout};
+use crate::subprocess;
 
 /// The binary name by which kubectl finds the plugin.
 pub(crate) const NAME: &str = "kubectl-meshwork";
@@ -25,6 +26,10 @@ const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
 
 /// Label selector for the daemon's pods.
 const DAEMON_SELECTOR: &str = "app.kubernetes.io/name=meshwork,app.kubernetes.io/component=node";
+
+/// Limits of one `kubectl get`, enough for the Nodes of the largest clusters.
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_LIST_BYTES: usize = 1 << 30;
 
 /// Read-only commands and their read-only subcommands. All others need `--node`.
 const READ_ONLY: [(&str, &[&str]); 12] = [
@@ -159,10 +164,11 @@ impl Invocation {
 
     /// Objects that `kubectl get` finds.
     fn list(&self, what: &[&str]) -> anyhow::Result<Vec<Value>> {
-        let listed = self.kubectl().arg("get").args(what).args(["-o", "json"]).output();
-        let listed = listed.context("cannot run kubectl")?;
+        let listed =
+            subprocess::run(self.kubectl().arg("get").args(what).args(["-o", "json"]), LIST_TIMEOUT, MAX_LIST_BYTES);
+        let listed = listed.context("cannot run `kubectl get`; check that it works with your kubeconfig")?;
         if !listed.status.success() {
-            bail!("kubectl: {}", String::from_utf8_lossy(&listed.stderr).trim());
+            bail!("kubectl: {}", subprocess::failure(&listed));
         }
         let mut list: Value = serde_json::from_slice(&listed.stdout).context("cannot parse the output of kubectl")?;
         Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())

@@ -79,7 +79,7 @@ fn logs(invocation: &Invocation, pod: &Value) -> Vec<Source> {
             let mut kubectl = invocation.kubectl();
             kubectl.args(["logs", "--namespace", namespace, name, "--container", container, "--tail", LOG_LINES]);
             kubectl.args(flags);
-            sources.push(Source::command(file, Content::Log, kubectl));
+            sources.push(Source::command(file, Content::Text, kubectl));
         };
         add(format!("{stem}.log"), &[]);
         if status["restartCount"].as_u64() > Some(0) {

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use super::source::MAX_FILE_BYTES;
-use super::{ReportArguments, Source};
+use super::{Content, ReportArguments, Source};
 use crate::table::{self, Width};
 
 /// Routes below `/v1`. Responses are stored unparsed, which keeps the fields of a newer daemon.
@@ -65,11 +65,16 @@ pub(super) fn sources(client: &Client, arguments: &ReportArguments) -> Vec<Sourc
     sources
 }
 
+fn content(route: &str) -> Content {
+    if matches!(route, "ipam" | "ipam/check" | "pods") { Content::WithContainerIds } else { Content::Text }
+}
+
 fn json(client: &Client, route: &str) -> Source {
     let (client, path) = (client.clone(), format!("/v1/{route}"));
     Source::new(format!("api/{}.json", route.replace('/', "-")), format!("GET {path}"), move |_| {
         Ok(format!("{}\n", client.get::<Box<RawValue>>(&path)?).into_bytes())
     })
+    .with_content(content(route))
 }
 
 /// The table that the subcommand of the same name prints.
@@ -79,6 +84,7 @@ fn text<A: DeserializeOwned + 'static>(client: &Client, name: &'static str, tabl
         let text = table(&client.get(&format!("/v1/{name}"))?, Width::Wide);
         Ok(anstream::adapter::strip_str(&text).to_string().into_bytes())
     })
+    .with_content(content(name))
 }
 
 /// With HTTP/1.0 the body is not chunked and ends with the connection.

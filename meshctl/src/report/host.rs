@@ -61,7 +61,7 @@ pub(super) fn sources() -> Vec<Source> {
     for (program, unit) in [("meshd", "meshwork.service"), ("mesh-npc", "mesh-npc.service")] {
         let mut journal = Command::new("journalctl");
         journal.args(["--no-pager", "--output", "short-iso-precise", "--lines", LOG_LINES, "--unit", unit]);
-        sources.push(Source::command(format!("logs/{program}.log"), Content::Log, journal));
+        sources.push(Source::command(format!("logs/{program}.log"), Content::Text, journal));
     }
     sources
 }

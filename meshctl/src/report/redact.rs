@@ -4,11 +4,11 @@ const MARK: &str = "[redacted]";
 
 const INVITATION_PREFIX: &str = "meshwork+";
 
-/// The length of a mesh secret. Container IDs have it too, which is why only logs are filtered by length.
+/// The length of a mesh secret.
 const SECRET_DIGITS: usize = 64;
 
 /// Replaces invitations. JSON stays valid, because an invitation contains no quote or backslash.
-pub(super) fn text(text: &str) -> String {
+pub(super) fn invitations(text: &str) -> String {
     let in_invitation = |c: char| c.is_ascii_alphanumeric() || "+/.-_:%[]".contains(c);
     let (mut redacted, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, invitation)) = rest.split_once(INVITATION_PREFIX) {
@@ -19,9 +19,9 @@ pub(super) fn text(text: &str) -> String {
 }
 
 /// Replaces invitations and everything that has the form of a secret.
-pub(super) fn log(log: &str) -> String {
-    let mut redacted = String::with_capacity(log.len());
-    for piece in text(log).split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
+pub(super) fn credentials(text: &str) -> String {
+    let mut redacted = String::with_capacity(text.len());
+    for piece in invitations(text).split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let rest = piece.trim_start_matches(|c: char| c.is_ascii_hexdigit());
         redacted.extend(if piece.len() - rest.len() >= SECRET_DIGITS { [MARK, rest] } else { ["", piece] });
     }
@@ -33,12 +33,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invitations_are_replaced_everywhere_and_secrets_in_logs() {
+    fn invitations_and_secrets_are_replaced() {
         let (secret, peer) = ("aB".repeat(32), "1f".repeat(16));
         let json = format!(r#"["meshwork+sum0123abcd+{secret}+[fd00::1]:7+10.32.0.0/12","meshwork+{secret}","é"]"#);
-        assert_eq!(text(&json), r#"["[redacted]","[redacted]","é"]"#);
+        assert_eq!(invitations(&json), r#"["[redacted]","[redacted]","é"]"#);
         let line = format!("{peer} é'{secret}' {secret}");
-        assert_eq!(text(&line), line);
-        assert_eq!(log(&line), format!("{peer} é'[redacted]' [redacted]"));
+        assert_eq!(invitations(&line), line);
+        assert_eq!(credentials(&line), format!("{peer} é'[redacted]' [redacted]"));
     }
 }

@@ -23,8 +23,8 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
     Text,
-    /// May quote invalid input, such as a secret that was passed to the wrong flag.
-    Log,
+    /// Text with container IDs, which have the form of a mesh secret.
+    WithContainerIds,
     /// A node's own report, which is redacted already.
     Archive,
 }
@@ -61,7 +61,11 @@ impl Source {
     pub(crate) fn command(name: impl Into<String>, content: Content, mut command: Command) -> Self {
         let words = std::iter::once(command.get_program()).chain(command.get_args());
         let origin = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-        Self { content, ..Self::new(name, origin, move |timeout| stdout(run(&mut command, timeout)?)) }
+        Self::new(name, origin, move |timeout| stdout(run(&mut command, timeout)?)).with_content(content)
+    }
+
+    pub(super) fn with_content(self, content: Content) -> Self {
+        Self { content, ..self }
     }
 }
 
@@ -114,17 +118,20 @@ pub(super) fn collect(
 
 fn finish(name: String, origin: String, content: Content, result: anyhow::Result<Vec<u8>>) -> Collected {
     let (bytes, problem) = match result {
+        Ok(bytes) if content == Content::Archive && bytes.len() > MAX_FILE_BYTES => {
+            (None, Some(format!("larger than {} MiB; run `meshctl report` on the node", MAX_FILE_BYTES >> 20)))
+        }
         Ok(mut bytes) => {
             let problem = (bytes.len() > MAX_FILE_BYTES).then(|| format!("truncated to {} MiB", MAX_FILE_BYTES >> 20));
             bytes.truncate(MAX_FILE_BYTES);
             let redacted = match content {
-                Content::Text => redact::text(&String::from_utf8_lossy(&bytes)).into_bytes(),
-                Content::Log => redact::log(&String::from_utf8_lossy(&bytes)).into_bytes(),
+                Content::WithContainerIds => redact::invitations(&String::from_utf8_lossy(&bytes)).into_bytes(),
+                Content::Text => redact::credentials(&String::from_utf8_lossy(&bytes)).into_bytes(),
                 Content::Archive => bytes,
             };
             (Some(redacted), problem)
         }
-        Err(error) => (None, Some(redact::log(&format!("{error:#}")))),
+        Err(error) => (None, Some(redact::credentials(&format!("{error:#}")))),
     };
     Collected { name, origin, bytes, problem }
 }
@@ -140,7 +147,8 @@ mod tests {
             Source::new("a-hung", "", move |_| Ok(never.recv()?)),
             Source::new("failed", "", |_| Err(anyhow!("why"))),
             Source::new("good", "", |_| Ok(vec![b'a'])),
-            Source { content: Content::Archive, ..Source::new("large", "", |_| Ok(vec![0; MAX_FILE_BYTES + 1])) },
+            Source::new("large", "", |_| Ok(vec![0; MAX_FILE_BYTES + 1])).with_content(Content::WithContainerIds),
+            Source::new("large archive", "", |_| Ok(vec![0; MAX_FILE_BYTES + 1])).with_content(Content::Archive),
         ];
         let mut outcomes = BTreeMap::new();
         let store = |one: Collected| {
@@ -152,5 +160,6 @@ mod tests {
         assert_eq!(outcomes["failed"], (None, Some("why".to_owned())));
         assert_eq!(outcomes["good"], (Some(1), None));
         assert_eq!(outcomes["large"], (Some(MAX_FILE_BYTES), Some("truncated to 16 MiB".to_owned())));
+        assert_eq!(outcomes["large archive"].0, None, "a truncated archive would be unreadable");
     }
 }

@@ -14,7 +14,7 @@ const ACK: u8 = 0x10;
 
 /// Whether `earlier` tells the TCP sender nothing that `later` does not. Both may be padded.
 ///
-/// Duplicate acknowledgements, window updates, SACK blocks and ECN feedback are never redundant.
+/// A duplicate or window update replaces nothing. SACK blocks and ECN feedback are never redundant.
 pub(crate) fn supersedes(later: &[u8], earlier: &[u8]) -> bool {
     let Some(transport) = plain_ack(later).filter(|found| plain_ack(earlier) == Some(*found)) else { return false };
     let start = transport.start;

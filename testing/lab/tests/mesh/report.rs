@@ -24,10 +24,12 @@ fn a_report_is_complete_and_holds_no_credential() {
     let pod = host.pod("web").unwrap().addresses()[0].to_string();
     wait_for_kernel_objects(host);
 
-    // An invitation that an operator has pasted into the wrong place.
+    // An invitation and a secret that an operator has pasted into the wrong place.
     let invitation = host.meshctl(&["invite", "--secret-file", host.secret().to_str().unwrap()]).unwrap();
     let credentials = credentials(host);
     host.meshctl(&["dns", "add", "pasted", invitation.trim(), "--type", "TXT"]).unwrap();
+    let secret = fs::read_to_string(host.secret()).unwrap();
+    host.meshctl(&["dns", "add", "bare", secret.trim(), "--type", "TXT"]).unwrap();
     assert_eq!(leaks(host.meshctl(&["dns", "-o", "json"]).unwrap().as_bytes(), &credentials), ["mesh secret"]);
 
     let (running, image) = (report(host, &["ip", "nft"]), report(host, &["nft"]));
