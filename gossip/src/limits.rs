@@ -264,8 +264,7 @@ pub const PRUNE_DELAY: Duration = Duration::from_secs(10);
 /// Replaces [`PRUNE_DELAY`] on a node near its connection limit.
 pub const FAST_PRUNE_DELAY: Duration = Duration::from_secs(1);
 
-/// Random members tried in search of a low-RTT neighbour. One in eight is near in an eight-site mesh, and the limit
-/// lets an idle mesh stabilise.
+/// Members tried in search of a low-RTT neighbour. The limit lets an idle mesh stabilise.
 pub const MAX_EXPLORED: usize = 16;
 
 /// Mean interval between searches for lower-RTT neighbours.

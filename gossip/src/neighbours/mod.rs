@@ -39,7 +39,7 @@ pub use manager::{LinkInfo, LinkManager};
 pub use view::{MemberInfo, View};
 
 use growth::Growth;
-use proximity::{RttSpread, any, farthest, near_one, nearer, tolerance};
+use proximity::{RttSpread, any, farthest, is_outlier, near_one, nearer, promising, tolerance};
 
 use crate::limits::{
     BUSY_DEGREE, FAST_PRUNE_DELAY, FULL_MESH, FULL_MESH_AGAIN, GATEWAY_RINGS, LAZY_RESELECT_DELAY, LINK_SETUP_TIMEOUT,
@@ -82,8 +82,8 @@ pub struct Neighbours {
     /// When each surplus link became surplus.
     surplus: BTreeMap<PeerId, Instant>,
     growth: Growth,
-    /// Number of random members tried in search of a low RTT.
-    explored: usize,
+    /// The members tried in search of a low RTT, at most [`MAX_EXPLORED`].
+    explored: BTreeSet<PeerId>,
     review_at: Option<Instant>,
     nearer_at: Instant,
     prune_at: Instant,
@@ -110,7 +110,7 @@ impl Neighbours {
             skipped: BTreeMap::new(),
             surplus: BTreeMap::new(),
             growth: Growth::default(),
-            explored: 0,
+            explored: BTreeSet::new(),
             review_at: None,
             nearer_at: now + NEARER_INTERVAL,
             prune_at: now,
@@ -299,10 +299,15 @@ impl Neighbours {
         let sure: BTreeSet<PeerId> = own.links.keys().chain(picks).copied().collect();
         while sure.len() + more.len() > self.enough() + 1 && more.pop_first().is_some() {}
         // Add the nearer link first. The one it replaces is pruned later.
-        if sure.len() + more.len() < self.enough() + if looks_nearer { 2 } else { 0 } {
+        let lags = looks_nearer && RttSpread::of(own, home).is_some_and(|spread| is_outlier(spread.near, own, view));
+        // An outlier needs more room, because it cannot close the links that others dialled.
+        let room = if lags { 2 * NEAR_LINKS } else { usize::from(looks_nearer) * NEAR_LINKS };
+        if sure.len() + more.len() < self.enough() + room {
             let mut candidates = self.candidates(home, own, |peer| sure.contains(&peer) || more.contains(&peer));
             if looks_nearer {
-                more.extend(nearer(&candidates, own, home).or_else(|| self.explore(&candidates, own, home, random)));
+                more.extend(
+                    nearer(&candidates, own, home).or_else(|| self.explore(&candidates, own, view, home, random)),
+                );
             }
             while sure.len() + more.len() < self.enough() {
                 let Some(chosen) = near_one(&candidates, own, random) else { break };
@@ -324,14 +329,24 @@ impl Neighbours {
         }
     }
 
-    /// Tries a random member if RTTs vary but no neighbour is near. RTTs are only known up to two hops away.
-    fn explore(&mut self, candidates: &[PeerId], own: &LocalLinks, view: &View, random: Random<'_>) -> Option<PeerId> {
-        let spread = RttSpread::of(own, view)?;
-        if self.explored >= MAX_EXPLORED || !spread.has_distances() || spread.is_near(spread.near) {
+    /// Tries a member that may be near, if none is known to be and the current links leave reason to expect one.
+    fn explore(
+        &mut self,
+        candidates: &[PeerId],
+        own: &LocalLinks,
+        view: &View,
+        home: &View,
+        random: Random<'_>,
+    ) -> Option<PeerId> {
+        let spread = RttSpread::of(own, home)?;
+        let has_only_far_links = spread.has_distances() && !spread.is_near(spread.near);
+        if self.explored.len() >= MAX_EXPLORED || !(has_only_far_links || is_outlier(spread.near, own, view)) {
             return None;
         }
-        self.explored += 1;
-        any(candidates, random)
+        let untried: Vec<PeerId> = candidates.iter().copied().filter(|peer| !self.explored.contains(peer)).collect();
+        let peer = promising(&untried, spread.near, own, view, random)?;
+        self.explored.insert(peer);
+        Some(peer)
     }
 
     /// Returns eligible members. Nearly full ones are included only if there are no others.

@@ -1,11 +1,15 @@
 //! RTT-based selection of nearby members.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meshwork_wire::PeerId;
 
 use super::{LocalLinks, Random, View};
 use crate::limits::{NEAR_LINKS, RTT_CHANGE, RTT_CHANGE_PERCENT};
+
+/// How many times slower than its neighbours' near links a node's may be. Smaller differences occur within one region.
+const OUTLIER_FACTOR: u32 = 4;
 
 /// Returns the margin within which RTTs count as equal.
 pub(super) fn tolerance(rtt: Duration) -> Duration {
@@ -56,6 +60,39 @@ pub(super) fn nearer(candidates: &[PeerId], own: &LocalLinks, home: &View) -> Op
     let rtt = |peer: &PeerId| own.trips.get(peer).map(|rtt| (*rtt, *peer));
     let (rtt, best) = candidates.iter().filter_map(rtt).min()?;
     (rtt + tolerance(rtt) < near).then_some(best)
+}
+
+/// Returns whether most neighbours have far nearer links than `near`. This reveals a site that no link reaches yet, even
+/// if the node's own links suggest that the next site is as near as it gets.
+pub(super) fn is_outlier(near: Duration, own: &LocalLinks, view: &View) -> bool {
+    let is_better_off = |peer: &&PeerId| {
+        let faster = view.link_rtts(**peer).iter().filter(|(_, rtt)| (*rtt + RTT_CHANGE) * OUTLIER_FACTOR < near);
+        faster.count() >= NEAR_LINKS
+    };
+    2 * own.links.keys().filter(is_better_off).count() >= own.links.len()
+}
+
+/// Picks a candidate that may be significantly nearer than `near`, by triangulation: a member that is as far from a
+/// neighbour as this node is may be at this node's site. The difference of the two RTTs is a lower bound.
+pub(super) fn promising(
+    candidates: &[PeerId],
+    near: Duration,
+    own: &LocalLinks,
+    view: &View,
+    random: Random<'_>,
+) -> Option<PeerId> {
+    let mut bounds = BTreeMap::<PeerId, Duration>::new();
+    for (neighbour, rtt) in own.links.keys().filter_map(|peer| Some((*peer, *own.trips.get(peer)?))) {
+        for (peer, onward) in view.link_rtts(neighbour) {
+            let bound = bounds.entry(*peer).or_default();
+            *bound = rtt.abs_diff(*onward).max(*bound);
+        }
+    }
+    let bounded = candidates.iter().filter_map(|peer| Some((*peer, *bounds.get(peer)?)));
+    let bounded: Vec<_> = bounded.filter(|(_, bound)| *bound + tolerance(*bound) < near).collect();
+    let lowest = bounded.iter().map(|(_, bound)| *bound).min()?;
+    let best = bounded.iter().filter(|(_, bound)| *bound <= lowest + tolerance(lowest));
+    any(&best.map(|(peer, _)| *peer).collect::<Vec<_>>(), random)
 }
 
 /// Picks a random peer among those with the highest RTT. Unknown RTTs count as highest.

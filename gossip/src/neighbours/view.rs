@@ -35,6 +35,8 @@ pub struct View {
     members: Vec<(PeerId, MemberInfo)>,
     reachable: usize,
     rings: [OnceCell<Vec<Position>>; MAX_RINGS],
+    /// The RTTs that members advertise for their links. Only those of this node's neighbours are read.
+    link_rtts: BTreeMap<PeerId, Vec<(PeerId, Duration)>>,
 }
 
 /// A member's position on a ring.
@@ -50,14 +52,26 @@ impl View {
     /// Creates a view of members already sorted by ID.
     fn of(members: Vec<(PeerId, MemberInfo)>) -> Self {
         let reachable = members.iter().filter(|(_, known)| known.reachable).count();
-        Self { members, reachable, rings: Default::default() }
+        Self { members, reachable, ..Self::default() }
+    }
+
+    /// Adds the RTTs that members advertise for their links.
+    #[must_use]
+    pub fn with_link_rtts(self, link_rtts: BTreeMap<PeerId, Vec<(PeerId, Duration)>>) -> Self {
+        Self { link_rtts, ..self }
+    }
+
+    /// Returns the remote end and the RTT of each of a member's links.
+    pub(super) fn link_rtts(&self, peer: PeerId) -> &[(PeerId, Duration)] {
+        self.link_rtts.get(&peer).map_or(&[], Vec::as_slice)
     }
 
     /// Removes the members for which `gone` is true.
     #[must_use]
     pub fn without(self, gone: impl Fn(PeerId) -> bool) -> Self {
         match self.members.iter().any(|(peer, _)| gone(*peer)) {
-            true => Self::of(self.members.into_iter().filter(|(peer, _)| !gone(*peer)).collect()),
+            true => Self::of(self.members.into_iter().filter(|(peer, _)| !gone(*peer)).collect())
+                .with_link_rtts(self.link_rtts),
             false => self,
         }
     }
@@ -130,7 +144,13 @@ impl Gossip {
                 known.replica.as_ref().map_or((0, 0), |replica| (replica.degree as usize, replica.cluster));
             Some((known.id, MemberInfo { reachable, degree, cluster }))
         };
-        View::of(self.members.all().filter_map(known).collect())
+        let link_rtts = self.links.iter().map(|(peer, _)| (*peer, self.advertised_rtts(*peer).collect()));
+        View::of(self.members.all().filter_map(known).collect()).with_link_rtts(link_rtts.collect())
+    }
+
+    fn advertised_rtts(&self, peer: PeerId) -> impl Iterator<Item = (PeerId, Duration)> {
+        let links = self.members.of(peer).into_iter().flat_map(|replica| links_in(&replica.block));
+        links.filter_map(|(far, record)| Some((far, Duration::from_micros(record.rtt_us?.into()))))
     }
 
     /// Returns whether a peer is over its connection limit and stays reachable without the direct link. Only then may a
@@ -183,9 +203,7 @@ impl Gossip {
         let near = self.links.iter().filter_map(|(peer, link)| Some((*peer, link.rtt.published()?)));
         let near: Vec<(PeerId, Duration)> = near.collect();
         for (peer, rtt) in &near {
-            let links = self.members.of(*peer).into_iter().flat_map(|replica| links_in(&replica.block));
-            let far = links.filter_map(|(far, record)| Some((far, Duration::from_micros(record.rtt_us?.into()))));
-            far.for_each(|(far, more)| note(far, *rtt + more));
+            self.advertised_rtts(*peer).for_each(|(far, more)| note(far, *rtt + more));
         }
         // A direct measurement wins even if a detour is advertised as shorter.
         trips.extend(near);

@@ -201,21 +201,18 @@ fn pairs_that_cannot_reach_each_other_find_others() {
 
 #[test]
 fn most_nodes_find_low_rtt_neighbours() {
-    // Neighbours are sampled at random, so the bound applies to the mean of three meshes.
-    let lacking = [0, 1, 2].map(|mesh| nodes_without_local_links(seed().wrapping_add(mesh)));
-    assert!(lacking.iter().sum::<usize>() <= 30 * lacking.len(), "{lacking:?}");
-}
-
-fn nodes_without_local_links(seed: u64) -> usize {
-    let mut world = grown(seed, 120, Growth::Chain);
+    let mut world = grown(seed(), 120, Growth::Chain);
     world.places = 6;
+    let before = world.changes;
     world.run(900 * SECOND);
     let graph = world.graph();
     let near = |node: usize| graph[node].iter().filter(|other| world.place(**other) == world.place(node)).count();
     let lacking = world.living().into_iter().filter(|node| near(*node) < NEAR_LINKS).count();
     println!("6 sites of 20 nodes: {lacking} nodes have fewer than two local links");
+    assert!(lacking <= 30, "{lacking}");
+    // Trying members at random takes about 380 changes.
+    assert!(world.changes - before <= 300, "{} link changes", world.changes - before);
     is_well_mixed(&mut settled(world), 120, "6 sites");
-    lacking
 }
 
 #[test]

@@ -285,9 +285,16 @@ impl World {
                 members.iter().filter(|(_, known)| known.reachable).fold(members.len() as u64, |sum, (id, _)| {
                     sum.wrapping_mul(31).wrapping_add(u64::from_be_bytes(id.0[..8].try_into().expect("8 bytes")))
                 });
-            views.insert(part, (mixed | 1, View::new(members)));
+            views.insert(part, (mixed | 1, View::new(members).with_link_rtts(self.link_rtts())));
         }
         views
+    }
+
+    fn link_rtts(&self) -> BTreeMap<PeerId, Vec<(PeerId, Duration)>> {
+        let of = |(node, state): (usize, &Node)| {
+            (state.id, state.links.keys().map(|&other| (self.nodes[other].id, self.trip(node, other))).collect())
+        };
+        self.nodes.iter().enumerate().map(of).collect()
     }
 
     fn choose(&mut self, node: usize, version: u64, view: &View) {
