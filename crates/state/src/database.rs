@@ -63,7 +63,7 @@ pub type ExportedService = (ServiceKey, ServiceRecord);
 /// The reason that the database is unusable.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// An I/O error.
+    /// An I/O error, or a format that this build cannot read.
     Io(io::Error),
     /// Corrupt content.
     Damaged(String),
@@ -77,23 +77,25 @@ impl Fault {
     pub(crate) fn damaged(reason: impl Into<String>) -> Self {
         Self::Damaged(reason.into())
     }
+
+    /// A refusal that, unlike damage, leaves the database and the identity in place.
+    pub(crate) fn unsupported(cause: &str) -> Self {
+        let message = format!("{cause}; nothing was changed: run the release that wrote it, or restore a backup");
+        Self::Io(io::Error::new(io::ErrorKind::Unsupported, message))
+    }
 }
 
+/// Damage costs a node its identity, so it is never the default for an error that is not listed.
 impl<E: Into<redb::Error>> From<E> for Fault {
     fn from(error: E) -> Self {
         match error.into() {
-            redb::Error::Io(error) => match error.kind() {
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput => {
-                    Self::Damaged(error.to_string())
-                }
-                _ => Self::Io(error),
-            },
+            redb::Error::Io(error) => Self::Io(error),
             redb::Error::DatabaseAlreadyOpen => Self::InUse,
-            // These say nothing about the file's content.
-            other @ (redb::Error::PreviousIo | redb::Error::Unsupported) => {
-                Self::Io(io::Error::other(other.to_string()))
-            }
-            other => Self::Damaged(other.to_string()),
+            error @ (redb::Error::Corrupted(_) | redb::Error::TableDoesNotExist(_)) => Self::Damaged(error.to_string()),
+            error @ (redb::Error::UpgradeRequired(_)
+            | redb::Error::TableTypeMismatch { .. }
+            | redb::Error::TypeDefinitionChanged { .. }) => Self::unsupported(&error.to_string()),
+            other => Self::Io(io::Error::other(other.to_string())),
         }
     }
 }
@@ -503,5 +505,22 @@ pub(crate) fn in_use_error(path: &Path, fault: Fault) -> StateError {
         Fault::Damaged(reason) => StateError::Database { path, reason },
         Fault::InUse => StateError::Database { path, reason: "it is already open".to_owned() },
         Fault::Newer { found, known } => StateError::NewerFormat { path, found, known },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_and_io_errors_are_not_damage() {
+        let is_damage = |error: redb::Error| matches!(error.into(), Fault::Damaged(_));
+        assert!(is_damage(redb::Error::Corrupted("checksum".into())));
+        for error in [redb::Error::UpgradeRequired(2), redb::Error::DatabaseClosed, redb::Error::PreviousIo] {
+            assert!(!is_damage(error));
+        }
+        for kind in [io::ErrorKind::InvalidInput, io::ErrorKind::InvalidData, io::ErrorKind::UnexpectedEof] {
+            assert!(!is_damage(redb::Error::Io(kind.into())), "{kind}");
+        }
     }
 }

@@ -354,7 +354,7 @@ impl Store {
 /// Opens and reads the database once, to detect corruption early.
 fn open_checked(path: &Path, identity: &Identity) -> Result<(Database, Revision), Fault> {
     let database = storage::open(path, identity.peer_id())?;
-    database::catch_corruption(|| {
+    storage::after_inspection(|| {
         database::load(&database)?;
         database::targets(&database)?;
         for switch in Switch::ALL {
@@ -424,11 +424,11 @@ fn read_identity(directory: &Path) -> Result<Identity, StateError> {
     let path = directory.join(IDENTITY);
     // A newer release may store its identity differently, which is not damage.
     let unusable = |reason: &str| {
-        refuse(directory, storage::newer_format(&directory.join(DATABASE)).unwrap_or_else(|| Fault::damaged(reason)))
+        refuse(directory, storage::possibly_newer(&directory.join(DATABASE)).unwrap_or_else(|| Fault::damaged(reason)))
     };
     let content = match file::read_bounded(&path, 65) {
         Ok(content) => Zeroizing::new(content),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !exists(&path)? => {
             return Err(unusable("its identity file is missing"));
         }
         Err(error) => return Err(StateError::of(&path, error)),
@@ -447,7 +447,6 @@ fn parse_seed(digits: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
 fn refuse(directory: &Path, fault: Fault) -> StateError {
     let path = directory.join(DATABASE);
     let reason = match fault {
-        Fault::Io(error) if error.kind() == io::ErrorKind::NotFound => "the database is missing".to_owned(),
         Fault::Damaged(reason) => format!("the state in {} is damaged: {reason}", directory.display()),
         Fault::InUse => return StateError::InUse { directory: directory.to_owned(), pid: None },
         other => return in_use_error(&path, other),
@@ -459,7 +458,7 @@ fn refuse(directory: &Path, fault: Fault) -> StateError {
 }
 
 fn exists(path: &Path) -> Result<bool, StateError> {
-    path.try_exists().map_err(|error| StateError::of(path, error))
+    file::exists(path).map_err(|error| StateError::of(path, error))
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Opens the database file: checks its redb file format, migrates an older one, and repairs it.
 //!
 //! redb writes to every file that it opens, and its read-only mode rejects a file left by a crash. All checks therefore
-//! run on a copy in memory, so that a file which is refused stays unchanged byte for byte.
+//! run on a copy in memory, so that a file which is refused stays unchanged byte for byte. Only the header and
+//! that copy can prove damage, because reading them again involves no I/O that could fail.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
@@ -11,6 +12,7 @@ use meshwork_wire::PeerId;
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
 use tracing::{info, warn};
+use twox_hash::XxHash3_128;
 
 use crate::database::{self, CACHE_BYTES, Fault, catch_corruption};
 use crate::file;
@@ -26,6 +28,8 @@ const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const PAGE_SIZE_OFFSET: usize = 12;
 /// Offsets of the two commit slots. Each begins with the file format.
 const COMMIT_SLOTS: [usize; 2] = [64, 192];
+/// Offset of a commit slot's checksum, which covers the bytes before it.
+const SLOT_CHECKSUM: usize = 112;
 
 /// Largest file that is copied into memory. A lease takes less than a kilobyte.
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -45,7 +49,7 @@ pub(crate) fn open(path: &Path, owner: PeerId) -> Result<Database, Fault> {
     if found != owner {
         return Err(Fault::damaged(format!("it belongs to peer {found}, and the identity file to {owner}")));
     }
-    catch_corruption(|| {
+    after_inspection(|| {
         let mut database = Database::builder().set_cache_size(CACHE_BYTES).open(path)?;
         if needs_repair {
             database.check_integrity()?;
@@ -55,9 +59,19 @@ pub(crate) fn open(path: &Path, owner: PeerId) -> Result<Database, Fault> {
     })
 }
 
-/// The fault to report if a newer release wrote the file.
-pub(crate) fn newer_format(path: &Path) -> Option<Fault> {
-    inspect(path).err().filter(|fault| matches!(fault, Fault::Newer { .. }))
+/// Runs `work` on a file whose checksums were verified. Content that it cannot read has an unknown format.
+pub(crate) fn after_inspection<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
+    catch_corruption(work).map_err(|fault| match fault {
+        Fault::Damaged(reason) => Fault::unsupported(&format!("its checksums are valid, but {reason}")),
+        other => other,
+    })
+}
+
+/// The fault to report if a newer release wrote the file, or if an error prevents ruling that out.
+pub(crate) fn possibly_newer(path: &Path) -> Option<Fault> {
+    let checked =
+        file_format(path).and_then(|found| if found < FILE_FORMAT { Ok(()) } else { inspect(path).map(drop) });
+    checked.err().filter(|fault| !matches!(fault, Fault::Damaged(_)))
 }
 
 /// Checks a file without writing to it.
@@ -65,32 +79,47 @@ fn inspect(path: &Path) -> Result<Inspection, Fault> {
     match file_format(path)? {
         FILE_FORMAT => {}
         found if found > FILE_FORMAT => return Err(Fault::Newer { found: found.into(), known: FILE_FORMAT.into() }),
-        found => return Err(unsupported(&format!("redb file format {found} is too old to migrate"))),
+        found => return Err(Fault::unsupported(&format!("redb file format {found} is too old to migrate"))),
     }
     let copy = copy_to_memory(path)?;
-    catch_corruption(|| {
+    let inspected = catch_corruption(|| {
         let mut copy = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy)?;
         // Checked after the format, because a newer release may store its revision differently.
         let before = database::revision(&copy);
         let needs_repair = !copy.check_integrity()?;
         database::check_format(&copy)?;
-        if database::revision(&copy)? != before? {
+        if Some(database::revision(&copy)?) != before.ok() {
             return Err(Fault::damaged("repairing it would discard a committed transaction"));
         }
         Ok(Inspection { owner: database::owner(&copy)?, needs_repair })
+    });
+    inspected.map_err(|fault| match fault {
+        // Memory cannot fail, so the content refers to a page beyond its end or is not a database.
+        Fault::Io(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => {
+            Fault::Damaged(error.to_string())
+        }
+        other => other,
     })
 }
 
 /// Reads the file format from the header, because redb reports a newer one as corruption.
 fn file_format(path: &Path) -> Result<u8, Fault> {
+    if !file::exists(path)? {
+        return Err(Fault::damaged("the database is missing"));
+    }
     let header = file::read_bounded(path, HEADER_BYTES as u64).map_err(Fault::Io)?;
     let header = header.first_chunk::<HEADER_BYTES>().filter(|header| header.starts_with(MAGIC));
     let header = header.ok_or_else(|| Fault::damaged("the file is not a database"))?;
     let page_size = u32::from_le_bytes(std::array::from_fn(|index| header[PAGE_SIZE_OFFSET + index]));
     let [first, second] = COMMIT_SLOTS.map(|offset| header[offset]);
     let (older, newer) = (first.min(second), first.max(second));
-    // A newer release that is interrupted while upgrading the file leaves one slot in each format.
-    let slots_agree = older == newer || (older >= FILE_FORMAT && newer - older == 1);
+    let has_valid_checksum = |offset: &usize| {
+        let (slot, checksum) = header[*offset..].split_at(SLOT_CHECKSUM);
+        checksum.starts_with(&XxHash3_128::oneshot(slot).to_le_bytes())
+    };
+    // An interrupted upgrade leaves one slot in each format. The next format may have another checksum.
+    let slots_agree =
+        older == newer || (older >= FILE_FORMAT && newer - older == 1) || COMMIT_SLOTS.iter().all(has_valid_checksum);
     if older == 0 || !slots_agree || !page_size.is_power_of_two() {
         return Err(Fault::damaged("its header is corrupt"));
     }
@@ -107,7 +136,7 @@ fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, Fault> {
     let _ = file.unlock();
     let length = file.metadata()?.len();
     if length > MAX_FILE_BYTES {
-        return Err(unsupported(&format!("its {length} bytes exceed the limit of {MAX_FILE_BYTES}")));
+        return Err(Fault::unsupported(&format!("its {length} bytes exceed the limit of {MAX_FILE_BYTES}")));
     }
     let (copy, mut buffer) = (InMemoryBackend::new(), vec![0; 64 << 10]);
     copy.set_len(length)?;
@@ -133,7 +162,7 @@ fn migrate(path: &Path) -> Result<(), Fault> {
     file::remove_if_exists(&copy).map_err(Fault::Io)?;
     migrated.map_err(|fault| match fault {
         Fault::Damaged(reason) => {
-            unsupported(&format!("migration from redb file format {PREVIOUS_FILE_FORMAT} failed ({reason})"))
+            Fault::unsupported(&format!("migration from redb file format {PREVIOUS_FILE_FORMAT} failed ({reason})"))
         }
         other => other,
     })?;
@@ -150,10 +179,4 @@ fn upgrade_in_place(path: &Path) -> Result<(), Fault> {
     }
     let mut database = redb2::Database::builder().set_cache_size(CACHE_BYTES).open(path).map_err(fault)?;
     database.upgrade().map(drop).map_err(fault)
-}
-
-/// A refusal that, unlike damage, leaves the database and the identity in place.
-fn unsupported(cause: &str) -> Fault {
-    let message = format!("{cause}; nothing was changed: run the release that wrote it, or restore a backup");
-    Fault::Io(io::Error::new(io::ErrorKind::Unsupported, message))
 }

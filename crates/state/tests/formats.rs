@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use meshwork_ipam::Change;
@@ -244,6 +245,67 @@ fn a_newer_table_format_is_refused_unchanged_whatever_the_identity_file_holds() 
         fs::remove_file(directory.0.path().join("identity")).unwrap();
         assert!(is_refused());
     }
+}
+
+#[test]
+fn an_interrupted_upgrade_is_refused_unchanged() {
+    for (slots, message) in [([2, 3], "upgrade required"), ([3, 2], "upgrade required"), ([3, 5], "format 5")] {
+        let directory = Directory::released();
+        directory.set_in_slots(0, slots);
+        let error = directory.refused_unchanged().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+    let flipped = Directory::released();
+    flipped.edit(|content| content[COMMIT_SLOTS[0]] ^= 1);
+    assert!(matches!(flipped.open(), Err(StateError::Damaged { .. })));
+}
+
+#[test]
+fn an_intact_row_in_an_unknown_encoding_is_not_damage() {
+    let directory = Directory::released();
+    let write_row = |row: Option<&[u8]>| {
+        let database = directory.database();
+        let transaction = database.begin_write().unwrap();
+        let mut leases = transaction.open_table(TableDefinition::<&[u8], &[u8]>::new("leases")).unwrap();
+        match row {
+            Some(row) => drop(leases.insert(&b"future"[..], row).unwrap()),
+            None => drop(leases.remove(&b"future"[..]).unwrap()),
+        }
+        drop(leases);
+        transaction.commit().unwrap();
+    };
+    write_row(Some(&[0xff; 8]));
+    let error = directory.open().unwrap_err().to_string();
+    assert!(error.contains("run the release that wrote it"), "{error}");
+    write_row(None);
+    assert_released_values(&directory.open().unwrap());
+}
+
+#[test]
+fn links_to_an_unmounted_volume_stay_in_place() {
+    for names in [&["meshwork.redb"][..], &["identity"], &["meshwork.redb", "identity"]] {
+        let (directory, volume) = (Directory::released(), TempDir::new().unwrap());
+        let mounted = volume.path().join("mounted");
+        for name in names {
+            fs::rename(directory.0.path().join(name), volume.path().join(name)).unwrap();
+            symlink(mounted.join(name), directory.0.path().join(name)).unwrap();
+        }
+        assert!(matches!(directory.open(), Err(StateError::Io { .. })), "{names:?}");
+        symlink(volume.path(), mounted).unwrap();
+        assert_released_values(&directory.open().unwrap());
+    }
+}
+
+#[test]
+fn an_identity_is_not_judged_while_the_database_is_unreadable() {
+    let directory = Directory::released();
+    let identity = directory.0.path().join("identity");
+    fs::write(&identity, "a future encoding").unwrap();
+    fs::remove_file(directory.file()).unwrap();
+    fs::create_dir(directory.file()).unwrap();
+    assert!(matches!(directory.open(), Err(StateError::Io { .. })) && identity.exists());
+    fs::remove_dir(directory.file()).unwrap();
+    assert!(matches!(directory.open(), Err(StateError::Damaged { .. })) && !identity.exists());
 }
 
 #[test]
