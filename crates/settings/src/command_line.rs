@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use clap::{Arg, Command, Parser};
+use clap::{Arg, ArgAction, Command, Parser};
 
 use crate::{SettingsError, Sources, file, value};
 
@@ -33,6 +34,13 @@ impl<'a> CommandLine<'a> {
             if let Some(command) = level.command.find_subcommand(&word) {
                 levels.push(std::mem::replace(&mut level, Level { command, words: vec![word] }));
             } else if let Some((arg, attached)) = find_option(level.command, &word) {
+                if let Some(is_on) = switch_value(level.command, arg, attached.as_deref(), &mut words) {
+                    let flag = OsString::from(format!("--{}", value::long(arg)));
+                    level.words.retain(|earlier| *earlier != flag);
+                    level.words.extend(is_on.then_some(flag));
+                    values.insert(value::long(arg), Vec::new());
+                    continue;
+                }
                 let takes_next = arg.get_action().takes_values() && !arg.is_require_equals_set();
                 let is_value = |next: &OsString| takes_next && !matches!(next.as_bytes(), [b'-', _, ..]);
                 let given = attached.or_else(|| words.next_if(is_value));
@@ -109,6 +117,22 @@ fn find_option<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, Optio
     };
     let arg = command.get_arguments().filter(|arg| arg.get_long().is_some()).find(is_named)?;
     Some((arg, parts.next().map(OsStr::to_owned)))
+}
+
+/// The value of `--switch=false`, or of `--switch false` if the word cannot be a positional argument.
+fn switch_value(
+    command: &Command,
+    arg: &Arg,
+    attached: Option<&OsStr>,
+    words: &mut Peekable<impl Iterator<Item = OsString>>,
+) -> Option<bool> {
+    match (arg.get_action(), attached) {
+        (ArgAction::SetTrue, Some(attached)) => value::boolean(attached),
+        (ArgAction::SetTrue, None) if command.get_positionals().next().is_none() => value::boolean(
+            &words.next_if(|next| value::boolean(next).is_some() && command.find_subcommand(next).is_none())?,
+        ),
+        _ => None,
+    }
 }
 
 /// Keeps clap from reading the environment and splitting lists a second time.

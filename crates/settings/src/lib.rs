@@ -5,6 +5,7 @@
 //!
 //! - An argument with `env` is also a key of the file, named like its long flag.
 //! - An argument with a `value_delimiter` is a comma-separated list.
+//! - A switch also takes a boolean, as in `--switch=false`.
 //! - The top-level `--config` argument, if the binary has one, names the file.
 
 mod command_line;

@@ -53,6 +53,22 @@ fn flags_override_variables_which_override_the_file() {
 }
 
 #[test]
+fn switches_take_a_boolean_that_overrides_other_sources() {
+    let quiet = |flags: &[&str], other: &str| load(flags, &[("SAMPLE_QUIET", other)], "").map(|sample| sample.quiet);
+    for flags in [&["--quiet=true"][..], &["--quiet=1"], &["--quiet", "Yes"], &["--quiet=false", "--quiet"]] {
+        assert_eq!(quiet(flags, "false"), Ok(true), "{flags:?}");
+    }
+    for flags in [&["--quiet=false"][..], &["--quiet=off"], &["--quiet", "false"], &["--quiet", "--quiet=false"]] {
+        assert_eq!(quiet(flags, "true"), Ok(false), "{flags:?}");
+    }
+    for invalid in ["--quiet=maybe", "--quiet=", "--purge="] {
+        assert!(quiet(&[invalid], "").is_err(), "{invalid}");
+    }
+    let sample = load(&["--purge=false", "--quiet", "run", "--node", "n1"], &[], "").unwrap();
+    assert!(!sample.purge && sample.quiet && sample.action.is_some());
+}
+
+#[test]
 fn every_source_accepts_the_same_lists() {
     let expected: [IpAddr; 2] = ["192.0.2.1", "::1"].map(|address| address.parse().unwrap());
     for list in ["192.0.2.1,::1", "192.0.2.1, ::1", " 192.0.2.1 ,::1,", "192.0.2.1\r\n::1\r\n"] {

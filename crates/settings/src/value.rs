@@ -54,14 +54,18 @@ pub(crate) fn option(arg: &Arg, value: &OsStr) -> OsString {
     word
 }
 
+/// Parses `true`, `no`, `on`, `0` and the like, in any case.
+pub(crate) fn boolean(value: &OsStr) -> Option<bool> {
+    BoolishValueParser::new().parse_ref(&Command::new("setting"), None, value).ok()
+}
+
 /// Validates a value while its source is still known. A switch that is off yields no word.
 pub(crate) fn checked_option(arg: &Arg, value: &OsStr) -> Result<Option<OsString>, String> {
-    let command = Command::new("setting").no_binary_name(true);
     if !arg.get_action().takes_values() {
-        let is_on = BoolishValueParser::new().parse_ref(&command, None, value);
-        let is_on = is_on.map_err(|_| format!("invalid value {value:?}: expected true or false"))?;
+        let is_on = boolean(value).ok_or_else(|| format!("invalid value {value:?}: expected true or false"))?;
         return Ok(is_on.then(|| format!("--{}", long(arg)).into()));
     }
+    let command = Command::new("setting").no_binary_name(true);
     let command = command.arg(Arg::new("value").value_parser(arg.get_value_parser().clone()));
     let Err(error) = command.try_get_matches_from([OsStr::new("--"), value]) else {
         return Ok(Some(option(arg, value)));

@@ -13,8 +13,8 @@ use super::help;
 #[command(next_help_heading = help::DATAPATH)]
 #[non_exhaustive]
 pub struct DatapathSettings {
-    /// Threads that encrypt and decrypt; at most 15 are started [default: the CPUs that affinity and cgroup quota allow]
-    #[arg(long, env = "MESHD_DATAPATH_WORKERS", value_name = "COUNT", value_parser = value_parser!(u16).range(1..=1024))]
+    /// Threads that encrypt and decrypt; at most 15 are started [default: auto, the CPUs that affinity and cgroup quota allow]
+    #[arg(long, env = "MESHD_DATAPATH_WORKERS", value_name = "COUNT", value_parser = worker_count)]
     pub datapath_workers: Option<u16>,
 
     /// Spread flows to busy peers over several UDP source ports (auto), or send only from the listening port (off)
@@ -57,13 +57,42 @@ pub enum Dscp {
 
 impl DatapathSettings {
     pub(crate) fn options(&self) -> DatapathOptions {
-        let cpus = || available_parallelism().map_or(1, usize::from);
         let mut options = DatapathOptions::default();
-        options.workers = self.datapath_workers.map_or_else(cpus, usize::from).min(MAX_WORKERS);
+        options.workers = usize::from(self.datapath_workers.unwrap_or_else(cpus)).min(MAX_WORKERS);
         options.socket_group = true;
         options.spread_ports = self.spread_ports == PortSpreading::Auto;
         options.copy_dscp = self.dscp == Dscp::Copy;
         options.busy_poll = Duration::from_micros(self.busy_poll.into());
         options
+    }
+}
+
+fn cpus() -> u16 {
+    available_parallelism().map_or(1, |cpus| cpus.get().try_into().unwrap_or(u16::MAX))
+}
+
+fn worker_count(text: &str) -> Result<u16, &'static str> {
+    match text.trim().parse() {
+        Ok(count @ 1..=1024) => Ok(count),
+        _ if text.trim().eq_ignore_ascii_case("auto") => Ok(cpus()),
+        _ => Err("expected a number from 1 to 1024, or `auto`"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Settings;
+
+    #[test]
+    fn auto_is_the_default_worker_count() {
+        let workers = |flags: &[&str]| {
+            let settings = meshwork_settings::try_parse_from::<Settings>([&["meshd"], flags].concat(), |_| None);
+            settings.ok().map(|settings| settings.datapath.options().workers)
+        };
+        assert_eq!(workers(&["--node-encryption=true", "--datapath-workers", "3"]), Some(3));
+        assert_eq!(workers(&["--datapath-workers", "auto"]), workers(&[]));
+        for invalid in ["0", "1025", "many"] {
+            assert_eq!(workers(&["--datapath-workers", invalid]), None, "{invalid}");
+        }
     }
 }
