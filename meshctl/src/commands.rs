@@ -5,7 +5,9 @@ use std::io;
 use clap::CommandFactory as _;
 use meshwork_api::check::{Reclaim, Reclaimed};
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::model::{ClusterName, Done, Exposure, ForceEncryption, LogFilter, Status, Target, VersionInfo};
+use meshwork_api::model::{
+    ClusterName, Done, Exposure, ForceEncryption, LogFilter, Status, StatusReport, Target, VersionInfo,
+};
 use serde::Serialize;
 
 use crate::cli::{
@@ -52,7 +54,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Report(arguments) => done(crate::report::run(global, &client, arguments)),
         Command::Multicast => show(global, &client, table::multicast),
         Command::Drain => drain::drain(global, &client),
-        Command::Ipam { command: Some(IpamCommand::Trust) } => post(global, &client, "/v1/ipam/trust", &Done {}),
+        Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),
         Command::Ipam { command: Some(IpamCommand::Check) } => show(global, &client, table::findings),
         Command::Ipam { command: Some(IpamCommand::Reclaim { dry_run }) } => {
             let reclaimed: Reclaimed = client.post("/v1/ipam/reclaim", &Reclaim { dry_run: *dry_run })?;
@@ -113,6 +115,21 @@ fn show<A: Resource>(
     let response: A = resource::read(client, global.wait.then(|| global.timeout()))?;
     print(global.output, &response, table)?;
     Ok(response.is_success() && (response.is_complete() || !global.wait))
+}
+
+impl Resource for StatusReport {
+    const ROUTE: &str = Status::ROUTE;
+    const IS_CHECK: bool = Status::IS_CHECK;
+
+    fn awaited(&self) -> Option<String> {
+        self.status.awaited()
+    }
+}
+
+fn trust(global: &Global, client: &Client) -> anyhow::Result<bool> {
+    let response: Done = client.post("/v1/ipam/trust", &Done {})?;
+    let text = "this node now trusts its stored address blocks without confirmation from peers; see `meshctl ipam`\n";
+    done(print(global.output, &response, |_, _| text.to_owned()))
 }
 
 /// Prints one dial target per line, like `weave status targets`.

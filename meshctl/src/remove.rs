@@ -4,13 +4,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::model::{Removal, Removed};
+use meshwork_api::model::{Removal, RemovalReport};
 
 use crate::cli::Global;
 use crate::output::print;
 use crate::progress::Progress;
 use crate::resource::POLL_INTERVAL;
-use crate::table;
+use crate::table::{self, Width};
+use crate::units::sanitize;
 
 /// Time allowed for the daemon's response beyond the timeout in the request.
 pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
@@ -18,11 +19,19 @@ pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 /// Removes the peer and prints the result.
 pub(crate) fn remove(global: &Global, client: &Client, name: &str, force: bool) -> anyhow::Result<()> {
     let removed = request(global, client, name, force)?;
-    print(global.output, &removed, table::removed)
+    print(global.output, &removed, |report, width| describe(name, report, width))
+}
+
+fn describe(name: &str, report: &RemovalReport, width: Width) -> String {
+    if report.already_removed && report.removed.addresses == 0 {
+        format!("{} was already removed; nothing changed\n", sanitize(name))
+    } else {
+        table::removed(&report.removed, width)
+    }
 }
 
 /// Sends the request once or, with `--wait`, until the peer counts as dead and this node is ready.
-fn request(global: &Global, client: &Client, name: &str, force: bool) -> Result<Removed, ClientError> {
+fn request(global: &Global, client: &Client, name: &str, force: bool) -> Result<RemovalReport, ClientError> {
     let deadline = Instant::now() + global.timeout();
     let progress = Progress::start(format!("the removal of {name}"));
     loop {

@@ -4,6 +4,7 @@ mod clusters;
 mod links;
 mod multicast;
 mod paths;
+mod reports;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,6 +17,7 @@ pub use multicast::{Group, GroupSender, Multicast};
 pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };
+pub use reports::{RemovalReport, StatusReport};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::model::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meshwork_api::model::{EncryptionTest, EncryptionTestResult, Status};
+use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport};
 use serde::Serialize;
 
 use super::{Width, list, peer, variant_name};
@@ -12,34 +12,44 @@ use crate::units::{age, sanitize};
 /// Width that labels are aligned to.
 const LABEL_WIDTH: usize = 15;
 
+/// Dead peers that are named, unless the output is wide.
+const MAX_NAMED_PEERS: usize = 3;
+
 /// A one-screen summary of the node.
-pub(crate) fn status(response: &Status, width: Width) -> String {
+pub(crate) fn status(report: &StatusReport, width: Width) -> String {
+    let response = &report.status;
     let mut text = Lines::default();
     text.line("Version", format!("{} (up {})", response.version, age(response.uptime_s)));
     text.styled_line("Health", &style::state(health(response)));
     for reason in &response.reasons {
         text.line("", format!("- {reason}"));
     }
-    router(&mut text, response, width);
+    router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
     text.0
 }
 
-fn router(text: &mut Lines, response: &Status, width: Width) {
+fn router(text: &mut Lines, report: &StatusReport, width: Width) {
+    let response = &report.status;
     text.service("router");
     text.line("Name", peer(width, &response.peer.id, &response.peer.nickname));
     text.line("Cluster", &response.cluster);
     text.line("Encryption", &response.encryption);
     text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
-    text.line("PeerDiscovery", if response.discovery { "enabled" } else { "disabled" });
+    text.lines("NodeEncryption", report.node_encryption.map(enabled));
+    text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
     text.line("Overlay", list(&response.overlay));
     text.line("Exposed", if response.exposed { "yes" } else { "no" });
     text.line("MTU", response.mtu.to_string());
+    text.lines("Workers", report.datapath_workers.map(|workers| workers.to_string()));
     text.line("Targets", counted(response.targets.len(), &list(&response.targets)));
     text.line("Connections", states(&response.connections));
     text.line("Peers", states(&response.peers));
+    if !report.dead_peers.is_empty() {
+        text.line("DeadPeers", first_names(&report.dead_peers, width));
+    }
     if response.clusters.len() > 1 {
         let clusters = response.clusters.iter().map(|(name, count)| format!("{name} {count}"));
         text.line("Clusters", clusters.collect::<Vec<_>>().join(", "));
@@ -51,6 +61,20 @@ fn router(text: &mut Lines, response: &Status, width: Width) {
     let drops: Vec<String> = drops.map(|(reason, count)| format!("{count} {reason}")).collect();
     if !drops.is_empty() {
         text.line("Drops", drops.join(", "));
+    }
+}
+
+fn enabled(is_on: bool) -> &'static str {
+    if is_on { "enabled" } else { "disabled" }
+}
+
+/// `a1a1a1a1(h1), b2b2b2b2(h2), c3c3c3c3(h3) and 2 more`
+fn first_names(peers: &[PeerName], width: Width) -> String {
+    let limit = if width == Width::Wide { peers.len() } else { MAX_NAMED_PEERS };
+    let names: Vec<String> = peers.iter().take(limit).map(|name| peer(width, &name.id, &name.nickname)).collect();
+    match peers.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
     }
 }
 
@@ -131,7 +155,7 @@ impl Lines {
         self.0.push('\n');
     }
 
-    fn lines(&mut self, label: &str, values: impl IntoIterator<Item = String>) {
+    fn lines(&mut self, label: &str, values: impl IntoIterator<Item: AsRef<str>>) {
         values.into_iter().for_each(|value| self.line(label, value));
     }
 
@@ -148,7 +172,25 @@ mod tests {
 
     #[test]
     fn a_healthy_node_fits_a_screen() {
-        insta::assert_snapshot!(status(&samples::status(), Width::Normal));
+        let mut report = StatusReport::from(samples::status());
+        (report.node_encryption, report.datapath_workers) = (Some(false), Some(4));
+        insta::assert_snapshot!(status(&report, Width::Normal));
+    }
+
+    #[test]
+    fn the_first_dead_peers_are_named() {
+        let text = |count: u8, width| {
+            let mut report = StatusReport::from(samples::status());
+            let name =
+                |number| PeerName { id: format!("{number:0<32}").parse().unwrap(), nickname: format!("h{number}") };
+            report.dead_peers = (1..=count).map(name).collect();
+            status(&report, width)
+        };
+        let three = "DeadPeers: 10000000(h1), 20000000(h2), 30000000(h3)";
+        assert!(!text(0, Width::Normal).contains("DeadPeers"));
+        assert!(text(3, Width::Normal).contains(&format!("{three}\n")));
+        assert!(text(5, Width::Normal).contains(&format!("{three} and 2 more\n")));
+        assert!(text(5, Width::Wide).contains("(h5)\n"));
     }
 
     #[test]
@@ -160,6 +202,6 @@ mod tests {
         response.drops.insert("bad_secret".to_owned(), 7);
         response.drops.insert("replay".to_owned(), 0);
         response.clear_blocked_packets = 2;
-        insta::assert_snapshot!(status(&response, Width::Wide));
+        insta::assert_snapshot!(status(&response.into(), Width::Wide));
     }
 }

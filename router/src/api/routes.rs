@@ -9,7 +9,8 @@ use axum::{Json, Router};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model::{
     API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, ForceEncryption, Ipam, LogFilter,
-    MeshLinks, Multicast, Paths, Peers, Removal, Removed, RevokedCluster, Status, Target as TargetModel, VersionInfo,
+    MeshLinks, Multicast, Paths, PeerName, PeerState, Peers, Removal, RemovalReport, Removed, RevokedCluster,
+    StatusReport, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
 use meshwork_ipam::Input;
@@ -89,10 +90,20 @@ fn router(services: Services) -> Router {
         .with_state(services)
 }
 
-async fn status(State(services): State<Services>) -> Reply<Status> {
+async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     let mut status = services.node.status().await?;
     sort_causes_first(&mut status.reasons);
-    Ok(Json(status))
+    let mut report = StatusReport::from(status);
+    if report.status.peers.contains_key(&PeerState::Dead) {
+        report.dead_peers = peers_in(&services, PeerState::Dead).await?;
+        report.dead_peers.sort_by(|one, other| one.nickname.cmp(&other.nickname));
+    }
+    Ok(Json(report))
+}
+
+async fn peers_in(services: &Services, state: PeerState) -> Result<Vec<PeerName>, ApiError> {
+    let peers = services.node.peers().await?.peers.into_iter().filter(|peer| peer.state == state);
+    Ok(peers.map(|peer| PeerName { id: peer.id, nickname: peer.nickname }).collect())
 }
 
 async fn health(State(services): State<Services>) -> Reply<ProbeReport> {
@@ -103,12 +114,14 @@ async fn peers(State(services): State<Services>) -> Reply<Peers> {
     Ok(Json(services.node.peers().await?))
 }
 
-async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<Removed> {
+async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<RemovalReport> {
     let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
     let peer = services.node.removal_target(peer).await??;
+    let already_removed = peers_in(&services, PeerState::Removed).await?.iter().any(|removed| removed.id == peer.id);
+    // Repeated nevertheless, because the first remover may have left blocks behind.
     match services.allocator.remove(peer.id, force, timeout).await {
-        Ok(addresses) => Ok(Json(Removed { peer, addresses })),
+        Ok(addresses) => Ok(Json(RemovalReport::new(Removed { peer, addresses }, already_removed))),
         Err(error) => {
             let message = services.node.with_nicknames(error.to_string()).await?;
             Err(ApiError::of_removal(&error, message))

@@ -4,7 +4,7 @@ use super::{Document, schema};
 use crate::{check, dns, event, health, model, policy, service};
 
 pub(super) fn describe(api: &mut Document) {
-    api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::Status>();
+    api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
     api.get("/v1/health", "Show the latest results of the datapath probe").returns::<health::ProbeReport>();
     api.get("/v1/version", "Show the daemon, API and protocol versions").returns::<model::VersionInfo>();
     api.get("/v1/events", "List recent events").returns::<event::Events>().watch::<event::Event>();
@@ -14,7 +14,7 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/peers", "List the nodes of the mesh").returns::<model::Peers>();
     api.post("/v1/peers/remove", "Remove a dead peer and take over its blocks")
         .body::<model::Removal>()
-        .returns::<model::Removed>();
+        .returns::<model::RemovalReport>();
     api.get("/v1/connections", "List this node's control links and targets").returns::<model::Connections>();
     api.get("/v1/links", "List all control links of the mesh").returns::<model::MeshLinks>();
     api.post("/v1/connect", "Add a dial target").body::<model::Target>().returns::<model::Target>();

@@ -45,6 +45,11 @@ fn one_command_makes_a_destroyed_hosts_addresses_usable() {
             connections.iter().all(|connection| connection.nickname != "h3")
         });
     }
+    assert!(String::from_utf8_lossy(&removed.stdout).contains("took over"), "{removed:?}");
+    for host in [new_owner, other] {
+        let again = remove(host, &["h3"]);
+        assert!(again.status.success() && again.stdout.starts_with(b"h3 was already removed"), "{again:?}");
+    }
     assert_eq!(remove(new_owner, &["nobody"]).status.code(), Some(1));
     assert_eq!(remove(new_owner, &[]).status.code(), Some(2));
 }

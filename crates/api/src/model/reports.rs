@@ -1,0 +1,51 @@
+//! Responses that add keys to released types, whose fields are fixed.
+
+use serde::{Deserialize, Serialize};
+
+use super::{PeerName, Removed, Status};
+
+/// `GET /v1/status`
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Status"))]
+#[non_exhaustive]
+pub struct StatusReport {
+    /// Health and summaries.
+    #[serde(flatten)]
+    pub status: Status,
+    /// The peers in the state `dead`, by nickname.
+    #[serde(default)]
+    pub dead_peers: Vec<PeerName>,
+    /// Whether `--node-encryption` is set; null if the daemon does not report it.
+    #[serde(default)]
+    pub node_encryption: Option<bool>,
+    /// Number of threads that encrypt and decrypt; null if the daemon does not report it.
+    #[serde(default)]
+    pub datapath_workers: Option<usize>,
+}
+
+impl From<Status> for StatusReport {
+    fn from(status: Status) -> Self {
+        Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None }
+    }
+}
+
+/// The result of a removal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Removed"))]
+#[non_exhaustive]
+pub struct RemovalReport {
+    /// The peer and its addresses.
+    #[serde(flatten)]
+    pub removed: Removed,
+    /// The peer had been removed before this request.
+    #[serde(default)]
+    pub already_removed: bool,
+}
+
+impl RemovalReport {
+    /// A report of this removal.
+    #[must_use]
+    pub const fn new(removed: Removed, already_removed: bool) -> Self {
+        Self { removed, already_removed }
+    }
+}
