@@ -1,6 +1,7 @@
 //! The `meshlab` command line.
 
 mod commands;
+mod daemon;
 mod list;
 mod rootless;
 
@@ -79,6 +80,20 @@ enum Command {
         host: String,
         /// Pod name (default: the first unused of p1, p2, …).
         name: Option<String>,
+        #[command(flatten)]
+        lab: LabArg,
+    },
+    /// Stop a host's daemon, keeping its state and pods.
+    Stop {
+        /// Host whose daemon to stop, such as h2.
+        host: String,
+        #[command(flatten)]
+        lab: LabArg,
+    },
+    /// Start a host's daemon again, with the current MESHD_… variables.
+    Start {
+        /// Host whose daemon to start, such as h2.
+        host: String,
         #[command(flatten)]
         lab: LabArg,
     },
@@ -320,6 +335,8 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         Command::Down(lab) => done(cleanup::clear(&LabName::new(&lab.lab)?)),
         Command::Exec { host, lab, command } => commands::exec(&lab.lab, &host, &command),
         Command::Pod { host, name, lab } => commands::pod(&lab.lab, &host, name),
+        Command::Stop { host, lab } => daemon::stop(&lab.lab, &host).map(|()| ExitCode::SUCCESS),
+        Command::Start { host, lab } => daemon::start(&lab.lab, &host).map(|()| ExitCode::SUCCESS),
         Command::Cut { one, other, one_way, lab } => commands::cut(&lab.lab, &one, &other, one_way),
         Command::Partition { groups, lab } => commands::partition(&lab.lab, &groups),
         Command::Link { host, change, lab } => commands::link(&lab.lab, &host, &change),

@@ -1,6 +1,7 @@
 //! The `meshlab` command line: the names, paths and subcommands that scripts rely on.
 
 use crate::support::wait_until;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -32,6 +33,13 @@ fn a_lab_is_created_used_and_removed() {
 
     let ping = |from: &str, to: &str| meshlab(&["exec", from, "--name", LAB, "--", "ping", "-c1", "-W1", to]);
     wait_until("a reply from the pod", || ping("h1/p1", &web).status.success());
+    for command in ["stop", "start"] {
+        succeed(&[command, "h2", "--name", LAB]);
+        assert!(!meshlab(&[command, "h2", "--name", LAB]).status.success(), "a second {command} is refused");
+        let answers = UnixStream::connect(format!("/run/meshlab/{LAB}/h2/meshd.sock")).is_ok();
+        assert_eq!(answers, command == "start");
+    }
+    wait_until("a reply after the restart", || ping("h1/p1", &web).status.success());
     succeed(&["cut", "h1", "h2", "--name", LAB]);
     assert!(!ping("h1", "198.18.0.10").status.success());
     succeed(&["heal", "--name", LAB]);
