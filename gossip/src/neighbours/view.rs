@@ -144,7 +144,7 @@ impl Gossip {
                 known.replica.as_ref().map_or((0, 0), |replica| (replica.degree as usize, replica.cluster));
             Some((known.id, MemberInfo { reachable, degree, cluster }))
         };
-        let link_rtts = self.links.iter().map(|(peer, _)| (*peer, self.advertised_rtts(*peer).collect()));
+        let link_rtts = self.links.keys().map(|peer| (*peer, self.advertised_rtts(*peer).collect()));
         View::of(self.members.all().filter_map(known).collect()).with_link_rtts(link_rtts.collect())
     }
 
