@@ -287,7 +287,11 @@ impl Ipam {
     /// The status as of the last input.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.diagnostics().status(view!(self))
+        let mut status = self.diagnostics().status(view!(self));
+        if let Some(reason) = self.auto_removal.stall_reason() {
+            status.reason = format!("{}; {reason}", status.reason);
+        }
+        status
     }
 
     /// Every owner's aggregated prefixes, for routing. Returns the same `Arc` until the ring changes.

@@ -37,6 +37,8 @@ pub(crate) struct AutoRemoval {
     /// would remove peers while a partition heals.
     majority_since: Option<Instant>,
     retry_at: BTreeMap<PeerId, Instant>,
+    /// The latest scan found an unreachable peer whose timeout is not running.
+    is_stalled: bool,
 }
 
 impl AutoRemoval {
@@ -54,6 +56,14 @@ impl AutoRemoval {
         self.majority_since = None;
     }
 
+    /// Why unreachable peers are not removed although a timeout is set, if that is so.
+    pub(crate) fn stall_reason(&self) -> Option<&'static str> {
+        self.is_stalled.then_some(
+            "automatic removal of dead peers is suspended until this node is confirmed and reaches more than half of the \
+             nodes; restore them, or run `meshctl peer remove`",
+        )
+    }
+
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.scan_at
     }
@@ -67,6 +77,7 @@ impl AutoRemoval {
         let voters = Voters::new(view);
         let in_majority = view.confirmed && voters.more_than_half(|node| view.peers.is_reachable(node));
         self.majority_since = in_majority.then(|| self.majority_since.unwrap_or(view.now));
+        self.is_stalled = false;
         self.retry_at.retain(|_, at| view.now < *at);
         let stagger =
             STAGGER * view.peers.alive().range(..view.me).filter(|peer| view.shares_range(**peer)).count() as u32;
@@ -77,6 +88,7 @@ impl AutoRemoval {
                 Trigger::Departed { .. } => Some(absent),
                 Trigger::Dead => self.majority_since.map(|since| since.max(absent)),
             };
+            self.is_stalled |= since.is_none();
             let has_waited = since.is_some_and(|since| view.now.duration_since(since) >= delay.saturating_add(stagger));
             if has_waited && view.confirmed && !view.draining && !self.retry_at.contains_key(&peer) {
                 self.retry_at.insert(peer, view.now + RETRY_INTERVAL);

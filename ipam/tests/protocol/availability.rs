@@ -346,7 +346,11 @@ fn a_side_without_a_majority_removes_no_node() {
         world.run_for(120);
         assert_eq!(removals(&world, &side), 0);
         assert_eq!(removals(&world, &others(&world, &side)) > 0, nodes % 2 == 1);
+        let is_suspended = |world: &World, node: usize| world.ipam(node).status().reason.contains("automatic removal");
+        assert!(side.iter().all(|node| is_suspended(&world, *node)), "{nodes}, {reboots}");
         world.converge();
+        world.run_for(2);
+        assert!((0..nodes).all(|node| !is_suspended(&world, node)), "{nodes}, {reboots}");
         assert!(others(&world, &side).iter().all(|node| !world.nodes[*node].may_be_removed));
         world.assert_invariants();
     }

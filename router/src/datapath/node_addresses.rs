@@ -47,6 +47,10 @@ impl NodeAddresses {
         }
     }
 
+    pub(crate) fn encrypts(&self) -> bool {
+        self.exempt_ports.is_some()
+    }
+
     pub(crate) fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, addresses: &[IpAddr]) {
         if !self.enabled {
             return;

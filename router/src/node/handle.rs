@@ -110,6 +110,8 @@ impl NodeHandle {
         fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
         fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths(), node.names_counted(), node.work());
+        fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();
+        fn datapath_workers() -> usize = node.io.tunnel.workers();
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();

@@ -126,6 +126,9 @@ fn host_addresses_do_not_displace_pod_routes_in_a_takeover() {
 fn node_encryption_fails_closed_without_locking_the_node_out() {
     let lab = lab("nodecrypt", &["--node-encryption", "--node-encryption-exempt", "5000"]);
     let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
+    let reports = [h1, h3].map(|host| host.get::<meshwork_api::model::StatusReport>("/v1/status").unwrap());
+    assert!(reports.iter().all(|report| report.datapath_workers > Some(0)));
+    assert_eq!(reports.map(|report| report.node_encryption), [Some(true), Some(false)]);
     let pod = h1.pod("a").unwrap();
     wait_for_routes(&lab, "6784", "meshwork0");
     let capture = capture(&lab);
