@@ -62,7 +62,13 @@ pub(crate) fn open(path: &Path, owner: PeerId) -> Result<Database, Fault> {
 /// Runs `work` on a file whose checksums were verified. Content that it cannot read has an unknown format.
 pub(crate) fn after_inspection<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
     catch_corruption(work).map_err(|fault| match fault {
-        Fault::Damaged(reason) => Fault::unsupported(&format!("its checksums are valid, but {reason}")),
+        Fault::Damaged(reason) => Fault::Io(io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!(
+                "its checksums are valid, but {reason}; run the release that wrote it, restore a backup, or move the \
+                 state directory's `identity` and database away to start as a new peer"
+            ),
+        )),
         other => other,
     })
 }
