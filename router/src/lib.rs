@@ -40,6 +40,7 @@ pub mod tasks;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod timers;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
 #[doc(hidden)]

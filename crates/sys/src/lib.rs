@@ -10,6 +10,7 @@
 //! - [`handover`]: passing file descriptors to another process
 //! - [`wake`]: interruptible waits
 //! - `aes_gcm`: AES-GCM from `ring`, with CPU detection and key wiping
+//! - [`timer`]: a pollable timer
 //! - [`boot`]: boot ID and uptime
 //! - [`sysctl`], [`capability`], [`process`]: kernel settings, privileges and child processes
 
@@ -28,6 +29,7 @@ pub mod packet;
 pub mod process;
 mod sockopt;
 pub mod sysctl;
+pub mod timer;
 pub mod tun;
 pub mod udp;
 pub mod wake;

@@ -29,7 +29,6 @@ use meshwork_gossip::Gossip;
 use meshwork_sys::netlink::Netlink;
 use meshwork_wire::record::{Encryption, PeerRecord, Ranges};
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep_until;
 
 use self::batching::Batch;
 use self::group_commit::GroupCommit;
@@ -185,6 +184,7 @@ pub(crate) async fn run_with(
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
+    let mut timer = parts.control.timers().timer(Instant::now());
     let (mut node, mut inputs) = Node::new(parts, encryption, Instant::now());
     let kernel = Arc::clone(&node.io.kernel);
     let mut cluster_dns = node.io.dns.as_ref().map(|dns| dns.cluster());
@@ -215,7 +215,7 @@ pub(crate) async fn run_with(
             Some(outcome) = inputs.self_tests.recv() => node.self_test.finished(outcome),
             () = kernel.changed() => node.io.host_reader.due(Instant::now()),
             Some(()) = changed(&mut cluster_dns) => node.dns_addresses_changed(),
-            () = sleep_until(wake.into()) => node.handle_timeout(Instant::now(), wake),
+            () = timer.until(wake) => node.handle_timeout(Instant::now(), wake),
             () = &mut stop => break,
         }
     }

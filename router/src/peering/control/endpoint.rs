@@ -9,7 +9,7 @@ use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, KeyId, Secrets};
 use meshwork_sys::udp::UdpSocket;
-use quinn::{ClientConfig, ConnectionError, Endpoint, Incoming, TokioRuntime};
+use quinn::{ClientConfig, ConnectionError, Endpoint, Incoming};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -17,9 +17,11 @@ use super::dialer::TargetKey;
 use super::duplicate::Run;
 use super::link::{self, ADMISSION_TIMEOUT, Direction, LinkError, LinkEvent, LinkId, Local};
 use super::rejections::{RejectedConnection, RejectionLog};
+use super::runtime::QuicRuntime;
 use super::socket::{ControlQueue, SharedSocket};
 use super::tls::{SERVER_NAME, TlsError, quic_configs};
 use super::transport;
+use crate::timers::Timers;
 
 /// Pending handshakes at which clients must validate their address (QUIC Retry).
 const RETRY_ABOVE: usize = 16;
@@ -39,6 +41,7 @@ pub struct ControlEndpoint {
     endpoint: Endpoint,
     client: ClientConfig,
     shared: Arc<Shared>,
+    timers: Timers,
 }
 
 struct Shared {
@@ -74,8 +77,9 @@ impl ControlEndpoint {
     ) -> Result<Self, EndpointError> {
         let configs = quic_configs(identity, reset_key)?;
         let socket = Arc::new(SharedSocket::new(socket, queue));
-        let endpoint =
-            Endpoint::new_with_abstract_socket(configs.endpoint, Some(configs.server), socket, Arc::new(TokioRuntime))?;
+        let timers = Timers::start()?;
+        let runtime = Arc::new(QuicRuntime(timers.clone()));
+        let endpoint = Endpoint::new_with_abstract_socket(configs.endpoint, Some(configs.server), socket, runtime)?;
         let secrets = arc_swap::ArcSwap::from_pointee(secrets);
         let local = Local { key: identity.public_key(), run, secrets, limiters: Mutex::default() };
         let shared = Arc::new(Shared {
@@ -88,7 +92,12 @@ impl ControlEndpoint {
             callers: Mutex::default(),
         });
         meshwork_supervisor::spawn("QUIC listener", accept(endpoint.clone(), Arc::clone(&shared)));
-        Ok(Self { endpoint, client: configs.client, shared })
+        Ok(Self { endpoint, client: configs.client, shared, timers })
+    }
+
+    /// The timers that QUIC uses, for the event loop to share.
+    pub(crate) const fn timers(&self) -> &Timers {
+        &self.timers
     }
 
     /// Dials in the background and sends `caller` in the greeting. The result arrives as a [`LinkEvent`].

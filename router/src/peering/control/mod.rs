@@ -15,6 +15,7 @@ mod rate_limit;
 mod redirect;
 mod rejections;
 mod reset;
+mod runtime;
 mod socket;
 mod tls;
 mod transport;
