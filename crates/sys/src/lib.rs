@@ -11,6 +11,7 @@
 //! - [`wake`]: interruptible waits
 //! - `aes_gcm`: AES-GCM from `ring`, with CPU detection and key wiping
 //! - [`timer`]: a pollable timer
+//! - [`heap`]: releasing free memory
 //! - [`boot`]: boot ID and uptime
 //! - [`sysctl`], [`capability`], [`process`]: kernel settings, privileges and child processes
 
@@ -21,6 +22,7 @@ pub mod capability;
 mod compat;
 mod error;
 pub mod handover;
+pub mod heap;
 pub mod multicast;
 pub mod netlink;
 pub mod netns;

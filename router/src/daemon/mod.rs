@@ -60,7 +60,7 @@ use crate::node::{self, Ended, FatalError, NodeHandle, Parts};
 use crate::peering::control::{ControlEndpoint, ControlQueue, LinkEvent, QueueSink, Run};
 use crate::policy::PolicyGate;
 use crate::takeover::{Predecessor, TakeoverError, TakeoverQueue, TakeoverServer, notify_service_manager};
-use crate::tasks::{multicast_policy, sandboxes};
+use crate::tasks::{heap, multicast_policy, sandboxes};
 
 pub use error::StartError;
 
@@ -190,6 +190,7 @@ async fn run(
     let (allocator, kernel) = (parts.allocator.clone(), Arc::clone(&parts.kernel));
     tokio::spawn(node::lease_own_address(allocator.clone()));
     supervisor::spawn("sandbox reconciler", sandboxes::reconcile(allocator.clone(), node.clone()));
+    supervisor::spawn("heap trimmer", heap::trim_periodically());
     supervisor::spawn("secret reloader", secrets::reload(Arc::clone(&config), signals.hangup, node.clone()));
     let listener_state = Arc::new(watch::Sender::new(ListenerState::Open));
     let listeners = (&ports.api, &ports.metrics);
