@@ -40,6 +40,9 @@ enum Fault {
 /// Runs until the node stops.
 pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle) {
     let (mut failures, mut published) = (0_u32, None);
+    if policy.wait() != PolicyWait::Closed {
+        policy.registered().await;
+    }
     loop {
         let next = sleep(INTERVAL);
         let fault = check(&policy, &socket).await;

@@ -7,11 +7,10 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use meshwork_sys::netlink::firewall_generation;
-
 use super::firewall::{Firewall, Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 use super::round::CLIENT_PORTS;
+use crate::datapath::kernel::legacy_tables::LegacyTables;
 
 const HTTPS: u16 = 443;
 
@@ -19,8 +18,8 @@ const HTTPS: u16 = 443;
 const COST_FACTOR: u32 = 30;
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 
-#[derive(Default)]
 pub(super) struct Egress {
+    legacy: LegacyTables,
     /// The nftables generation in which no fault was found.
     clean: Option<u32>,
     next: Option<Instant>,
@@ -29,11 +28,15 @@ pub(super) struct Egress {
 }
 
 impl Egress {
+    pub(super) const fn new() -> Self {
+        Self { legacy: LegacyTables::new(false), clean: None, next: None, suspected: false, fault: None }
+    }
+
     /// Returns the fault, if two listings in a row showed it. One alone may have caught a firewall in mid-reload.
-    pub(super) fn check(&mut self) -> Option<String> {
-        let (started, generation) = (Instant::now(), firewall_generation().ok());
+    pub(super) fn check(&mut self, generation: Option<u32>) -> Option<String> {
+        let started = Instant::now();
         // iptables-legacy has no generation number.
-        let has_legacy = fs::read("/proc/net/ip_tables_names").is_ok_and(|names| !names.is_empty());
+        let has_legacy = self.legacy.any();
         if (has_legacy || generation != self.clean) && self.next.is_none_or(|next| started >= next) {
             let cause = ipv4_uplink().and_then(|uplink| Firewall::read().certain_cause(&transits(uplink)));
             let confirmed = std::mem::replace(&mut self.suspected, cause.is_some());

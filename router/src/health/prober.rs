@@ -50,7 +50,10 @@ pub(crate) fn start(node: NodeHandle, addresses: [ProbeAddresses; 2]) -> io::Res
         failed: BTreeSet::new(),
         firewall: Firewall::default(),
         listed: None,
-        egress: Egress::default(),
+        egress: Egress::new(),
+        egress_fault: None,
+        generation: None,
+        passed: None,
     };
     meshwork_supervisor::spawn_thread("health", move || {
         while let Ok(pause) = prober.probe() {
@@ -74,12 +77,17 @@ struct Prober {
     firewall: Firewall,
     listed: Option<Instant>,
     egress: Egress,
+    egress_fault: Option<String>,
+    /// The nftables generation at the latest plan.
+    generation: Option<u32>,
+    /// The checks of the previous round, if the node was told that it found no fault.
+    passed: Option<BTreeSet<Check>>,
 }
 
 impl Prober {
     /// Runs one round and returns the pause before the next.
     fn probe(&mut self) -> Result<Duration, NodeGone> {
-        let (mut checks, _) = self.plan()?;
+        let (mut checks, mut isolated_port) = self.plan()?;
         let (mut round, mut link_error, mut queue) = (Round::new(checks.clone()), None, None);
         for attempt in 0..ATTEMPTS {
             if round.pending().is_empty() {
@@ -96,9 +104,13 @@ impl Prober {
                 self.plan()?;
             }
         }
-        // What was switched off during the round has not failed.
-        let (current, isolated_port) = self.plan()?;
-        checks.retain(|check| current.contains(check));
+        if !round.pending().is_empty() {
+            // What was switched off during the round has not failed.
+            let (current, port) = self.plan()?;
+            checks.retain(|check| current.contains(check));
+            isolated_port = port;
+        }
+        let passed_before = self.passed.take();
         if let Some(error) = link_error.filter(|_| !checks.is_empty()) {
             self.publish(Findings::link_failed(&error))?;
             return Ok(INTERVAL);
@@ -112,10 +124,17 @@ impl Prober {
             let undiagnosed = || Findings::new(&checks, &failed, None, &Firewall::default());
             self.list_firewall((failed != self.failed).then(undiagnosed))?;
         }
-        self.publish(Findings::new(&checks, &failed, isolated_port, &self.firewall))?;
+        self.passed = (failed.is_empty() && isolated_port.is_none()).then(|| checks.clone());
+        if self.passed.is_none() || self.passed != passed_before {
+            self.publish(Findings::new(&checks, &failed, isolated_port, &self.firewall))?;
+        }
         // A failed step already names the chain.
-        let egress_fault = if failed.is_empty() && !checks.is_empty() { self.egress.check() } else { None };
-        self.runtime.block_on(self.node.report_health(Measurement::EgressFault(egress_fault)))?;
+        let egress_fault =
+            if failed.is_empty() && !checks.is_empty() { self.egress.check(self.generation) } else { None };
+        if egress_fault != self.egress_fault {
+            self.egress_fault.clone_from(&egress_fault);
+            self.runtime.block_on(self.node.report_health(Measurement::EgressFault(egress_fault)))?;
+        }
         self.failed = failed;
         Ok(if checks.is_empty() { ATTEMPT_TIMEOUT } else { INTERVAL })
     }
@@ -133,9 +152,9 @@ impl Prober {
 
     /// During an upgrade, the table of an earlier `mesh-npc` would drop and log the probe as an unknown pod.
     fn policy_passes_probe(&mut self) -> bool {
-        let generation = firewall_generation().ok();
-        if self.policy_table.map(|(cached, _)| cached) != generation {
-            self.policy_table = generation.zip(match firewall_counters(POLICY_TABLE) {
+        self.generation = firewall_generation().ok();
+        if self.policy_table.map(|(cached, _)| cached) != self.generation {
+            self.policy_table = self.generation.zip(match firewall_counters(POLICY_TABLE) {
                 Ok(counters) => Some(counters.contains_key(PROBE_COUNTER)),
                 Err(error) => error.is_not_found().then_some(true),
             });

@@ -61,6 +61,12 @@ impl PolicyGate {
         self.known.borrow().registered
     }
 
+    /// Resolves once there is a controller.
+    pub(crate) async fn registered(&self) {
+        // Cannot fail, because this gate owns the sender.
+        let _ = self.known.subscribe().wait_for(|known| known.registered).await;
+    }
+
     /// Whether `meshd` should block pods when the policy table is lost. The Helm chart disables policy with
     /// `--policy-wait none` and leaves the registration in place.
     pub(crate) fn needs_interlock(&self) -> bool {

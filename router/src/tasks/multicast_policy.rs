@@ -15,7 +15,7 @@ use meshwork_api::policy::{MulticastExemption, MulticastQueries, MulticastQuery,
 use meshwork_tunnel::{PolicyExemption, PolicyQuery, Verdicts};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::node::NodeHandle;
 use crate::policy::PolicyGate;
@@ -56,7 +56,16 @@ pub(crate) async fn run(
     let mut polls = interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let Some(queries) = next(&mut questions, &other_links, &mut polls).await else { return };
+        // Once the tunnel knows that there is no controller, only a registration can change that.
+        let is_idle = matches!(reported, Some(None));
+        let poll = async {
+            if is_idle {
+                policy.registered().await;
+            } else {
+                polls.tick().await;
+            }
+        };
+        let Some(queries) = next(&mut questions, &other_links, poll).await else { return };
         if policy.is_registered() {
             let Ok(links) = node.multicast_links().await else { return };
             known.verdicts.others_pass = policy.wait() != PolicyWait::Closed;
@@ -78,7 +87,7 @@ pub(crate) async fn run(
 async fn next(
     questions: &mut mpsc::Receiver<PolicyQuery>,
     other_links: &Notify,
-    polls: &mut Interval,
+    poll: impl Future,
 ) -> Option<BTreeSet<PolicyQuery>> {
     let mut queries = BTreeSet::new();
     tokio::select! {
@@ -86,7 +95,7 @@ async fn next(
             queries.insert(first?);
         },
         () = other_links.notified() => {}
-        _ = polls.tick() => {}
+        _ = poll => {}
     }
     while let Ok(next) = questions.try_recv() {
         queries.insert(next);
@@ -170,11 +179,11 @@ mod tests {
         let (sender, mut questions) = channel();
         let mut polls = interval(POLL_INTERVAL);
         assert_eq!(
-            next(&mut questions, &Notify::new(), &mut polls).await,
+            next(&mut questions, &Notify::new(), polls.tick()).await,
             Some(BTreeSet::new()),
             "the first poll is immediate"
         );
         drop(sender);
-        assert_eq!(next(&mut questions, &Notify::new(), &mut polls).await, None);
+        assert_eq!(next(&mut questions, &Notify::new(), polls.tick()).await, None);
     }
 }

@@ -90,8 +90,11 @@ impl ProbeLink {
 
     /// The payload of the next frame, if one is queued or arrives in time.
     pub(crate) fn receive(&mut self, timeout: Duration) -> io::Result<Option<&[u8]>> {
-        self.tap.wait(Some(timeout))?;
-        let length = self.tap.read(&mut self.buffer)?;
+        // Most frames are queued by the time the write that caused them returns.
+        let mut length = self.tap.read(&mut self.buffer)?;
+        if length.is_none() && self.tap.wait(Some(timeout))? {
+            length = self.tap.read(&mut self.buffer)?;
+        }
         Ok(length.map(|length| self.buffer.get(VNET_HEADER_LEN + Ethernet2Header::LEN..length).unwrap_or_default()))
     }
 }

@@ -35,6 +35,11 @@ pub async fn reconcile(allocator: Allocator, node: NodeHandle) {
     loop {
         scans.tick().await;
         let view = allocator.view();
+        if view.leases.values().all(Lease::is_node) {
+            // Forgets the suspects of earlier scans.
+            orphans.scan(Vec::new());
+            continue;
+        }
         let seen = match spawn_blocking(move || scan(&view)).await {
             Ok(Ok(seen)) => seen,
             Ok(Err(error)) => {

@@ -16,11 +16,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use meshwork_sys::netlink::{Netlink, Watch};
-use meshwork_sys::wake::Wake;
+use meshwork_sys::wake::{Ready, Wake};
 
 use self::iptables::Iptables;
 use self::rules::Accept;
 use super::desired::Overlay;
+use super::legacy_tables::LegacyTables;
 
 /// A reload is a burst of transactions; one pass follows all that arrive within this time.
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -170,6 +171,7 @@ impl Reconciler {
         let Ok(mut rules) = self.updates.recv() else { return };
         let mut due = BTreeSet::from(Firewall::ALL);
         let mut next_poll = Instant::now();
+        let mut legacy = [false, true].map(|ipv6| (Iptables { legacy: true, ipv6 }, LegacyTables::new(ipv6)));
         loop {
             self.wake.silence();
             loop {
@@ -181,7 +183,8 @@ impl Reconciler {
             }
             let started = Instant::now();
             if started >= next_poll {
-                due.extend(Firewall::ALL.into_iter().filter(Firewall::is_polled).chain(self.errors.keys().copied()));
+                let in_use = legacy.iter_mut().filter_map(|(iptables, tables)| tables.any().then_some(*iptables));
+                due.extend(in_use.map(Firewall::Iptables).chain(self.errors.keys().copied()));
             }
             std::mem::take(&mut due).into_iter().for_each(|firewall| self.reconcile(firewall, &rules));
             if rules.is_empty() && self.errors.is_empty() {
@@ -200,6 +203,9 @@ impl Reconciler {
     /// Waits for a notification, an update or the deadline. A failing watch degrades to polling.
     fn nftables_changed_before(&mut self, deadline: Instant) -> bool {
         let waited = self.watch.wait(&self.wake, deadline.saturating_duration_since(Instant::now()));
+        if matches!(waited, Ok(Ready::TimedOut)) {
+            return false;
+        }
         match waited.and_then(|_| self.watch.changes()) {
             Ok(changes) if changes.firewall.is_empty() && !changes.firewall_lost => return false,
             Ok(_) => thread::sleep(DEBOUNCE),
