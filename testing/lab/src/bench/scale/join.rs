@@ -63,13 +63,12 @@ pub fn run(hosts: u16, joining: u16) -> Result<bool> {
     Ok(met)
 }
 
-/// Starts the newcomers in turn and returns whether their first leases met the target.
+/// Starts the newcomers in turn and returns whether every first lease met the target.
 pub(super) fn time_joins(newcomers: &[Host], members: &[Host]) -> Result<bool> {
     let waited = newcomers.iter().map(|newcomer| join(newcomer, members)).collect::<Result<Vec<Duration>>>()?;
     let [median, .., longest] = summary(waited).map(|time| time.as_secs_f64());
-    let met = verdict("median time to a new node's first lease", median, "s", TARGET_S);
-    say!("  longest of {}: {longest:.2} s", newcomers.len());
-
+    let met = verdict("longest time to a new node's first lease", longest, "s", TARGET_S);
+    say!("  median of {}: {median:.2} s", newcomers.len());
     Ok(met)
 }
 
