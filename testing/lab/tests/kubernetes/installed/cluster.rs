@@ -196,6 +196,10 @@ impl<'a> Cluster<'a> {
         pods["items"].as_array().unwrap().iter().map(pod).collect()
     }
 
+    pub(crate) fn cluster_ip(&self, service: &str) -> String {
+        self.kubectl(&["get", "service", service, "-o", "jsonpath={.spec.clusterIP}"])
+    }
+
     /// Each node's network state, without Kubernetes' own.
     pub(crate) fn left(&self) -> Vec<String> {
         self.nodes.iter().map(Node::left).collect()

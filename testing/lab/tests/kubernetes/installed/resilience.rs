@@ -107,13 +107,14 @@ fn many_pods_start_at_once(cluster: &Cluster<'_>, lab: &Lab) {
 
 /// Traffic, CNI calls and DNS keep working.
 fn the_api_server_is_down(cluster: &mut Cluster<'_>, lab: &Lab) {
+    let cluster_ip = cluster.cluster_ip("web");
     let (pods, started_at) = ([2, 3].map(|number| lab.host(number).pod("witness").unwrap()), Instant::now());
     cluster.api.stop();
     let table = thread::scope(|scope| {
         let churn = scope.spawn(|| churn::on(lab.host(2), CHURN, OUTAGE_SECONDS).unwrap());
         while !churn.is_finished() {
             assert_eq!(pods[0].ping(pods[1].ipv4().unwrap()).unwrap().received, 1);
-            assert!(service_address(&pods[0]).starts_with("10.96."), "names of the cluster are known");
+            assert_eq!(service_address(&pods[0]).trim(), cluster_ip);
         }
         churn.join().unwrap()
     });
@@ -130,10 +131,11 @@ fn service_address(pod: &Pod) -> String {
 
 /// DNS serves the last known records, and new pods start after recovery.
 fn the_control_plane_crashes(cluster: &mut Cluster<'_>, lab: &Lab) {
+    let cluster_ip = cluster.cluster_ip("web");
     let pods = [1, 3].map(|number| lab.host(number).pod("witness").unwrap());
     cluster.api.crash();
     assert_eq!(pods[0].ping(pods[1].ipv4().unwrap()).unwrap().received, 1);
-    assert!(service_address(&pods[0]).starts_with("10.96."), "names of the cluster are known");
+    assert_eq!(service_address(&pods[0]).trim(), cluster_ip);
     cluster.api.resume();
     let started_at = Instant::now();
     cluster.wait_for_nodes();
