@@ -113,7 +113,7 @@ impl Monitor {
         self.health_at(Instant::now())
     }
 
-    fn health_at(&self, now: Instant) -> Health {
+    pub(crate) fn health_at(&self, now: Instant) -> Health {
         let state = self.state();
         let problems = state.watches.values().flatten();
         let due: Vec<&Problem> = problems.filter(|problem| state.uses_cache || problem.report_at <= now).collect();

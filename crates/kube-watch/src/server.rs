@@ -25,9 +25,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// TCP keepalive finds a dead connection at no cost to the API server.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client, and the identity of its cluster.
 #[derive(Clone)]

@@ -40,7 +40,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const RENEWAL_MARGIN: Duration = Duration::from_secs(4);
 
 /// The server reports some errors as the first event of a successful response, so success is assumed only after this time.
-const SETTLE_TIME: Duration = Duration::from_millis(500);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 pub(crate) const FORBIDDEN: u16 = 403;
 pub(crate) const NOT_FOUND: u16 = 404;
@@ -222,7 +222,7 @@ impl Query {
         let request =
             build(&position.collection, &params, &position.resource_version).map_err(kube::Error::BuildRequest)?;
         let mut lines = pin!(timeout(RESPONSE_TIMEOUT, self.client.request_stream(request)).await??.lines());
-        let (idle_timeout, mut established) = (Duration::from_secs(self.renewal_s.into()) + RENEWAL_MARGIN, false);
+        let (idle_timeout, mut established) = (self.idle_timeout(), false);
         loop {
             match timeout(if established { idle_timeout } else { SETTLE_TIME }, lines.next()).await {
                 Ok(Some(line)) => {
@@ -237,6 +237,11 @@ impl Query {
                 sink.send(Event::Established)?;
             }
         }
+    }
+
+    /// How long an established watch may be silent.
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        Duration::from_secs(self.renewal_s.into()) + RENEWAL_MARGIN
     }
 
     /// Handles one line of a watch and returns its resource version.

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -10,6 +11,8 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
+use crate::server::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
+use crate::stream::{Failure, RESPONSE_TIMEOUT, SETTLE_TIME};
 use crate::{Churn, Definitions, DiskCache, Mirror, Monitor, ObjectKey, Watch, WatchEvent};
 
 /// A watch whose requests get these status codes and bodies in turn.
@@ -71,4 +74,23 @@ async fn pages_may_be_compressed_but_not_truncated() {
     assert_eq!(watch_of(pages.clone()).list_once().await.unwrap(), ["a", "b", "c"].map(object));
     pages[2].1.pop();
     assert!(watch_of(pages).list_once().await.is_err());
+}
+
+/// Checks the timeouts. The fault table measures the same against a real server.
+#[tokio::test]
+async fn a_dead_connection_is_reported_within_30_s() {
+    let is_reported_in_time = |detection: Duration| {
+        let monitor = Monitor::default();
+        let registration = monitor.register("pods");
+        registration.succeed();
+        registration.fail(&Failure::Timeout);
+        let remaining = Duration::from_secs(30).checked_sub(detection);
+        remaining.is_some_and(|remaining| !monitor.health_at(Instant::now() + remaining).faults.is_empty())
+    };
+    // The kernel applies the user timeout when a keepalive probe is due.
+    assert!(is_reported_in_time(TCP_USER_TIMEOUT.max(KEEPALIVE_IDLE) + KEEPALIVE_INTERVAL));
+    // A server that still answers those probes can hang before or after it sends the response headers.
+    let hang = |watch: Watch| RESPONSE_TIMEOUT.max(SETTLE_TIME + watch.query.idle_timeout());
+    assert!(is_reported_in_time(hang(watch_of(Vec::new()).heartbeat())));
+    assert!(!is_reported_in_time(hang(watch_of(Vec::new()))), "other watches depend on the heartbeat");
 }

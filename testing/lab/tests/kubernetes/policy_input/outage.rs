@@ -1,9 +1,9 @@
 //! Failing watches, and restarts while the API server is down.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use meshwork_lab::{Lab, Progress, Running, eventually, figure};
+use meshwork_lab::{Lab, Progress, Running, eventually, took_within};
 use serde_json::{Value, json};
 
 use super::node::{Node, TIMEOUT, service};
@@ -14,6 +14,8 @@ const POLICY: &str = "network policy:";
 const SIDECAR: &str = "mesh-cluster:";
 
 const CACHES: [&str; 2] = ["dns-cache", "policy-cache"];
+
+const DETECTION_TARGET: Duration = Duration::from_secs(30);
 
 #[track_caller]
 pub(super) fn wait_until(what: &str, condition: impl Fn() -> bool) {
@@ -142,7 +144,7 @@ fn a_hung_server_is_noticed(node: &Node<'_>, settings: &str) {
     let frozen_at = Instant::now();
     assert_eq!(node.prepare().unwrap(), settings);
     node.wait_for_status(&[DNS, POLICY, SIDECAR], "the last known state is in use");
-    figure(format_args!("all components reported a hung API server after {:.0?}", frozen_at.elapsed()));
+    took_within("all components reported a hung API server", frozen_at.elapsed(), DETECTION_TARGET);
     assert_eq!(node.probes(), [true; 2]);
 }
 
@@ -160,14 +162,15 @@ fn definition(prefix: &str) -> Value {
     json!({ "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": { "name": name } })
 }
 
-/// Replaces the CRD with one that serves only `v1beta1`. Upstream's schema is the same in both versions.
+/// Replaces the CRD with upstream's newer one. Its first version, `v1alpha2`, is switched off so that it cannot be the one in use.
 fn deny_server_with_v1beta1(Node { api, .. }: &Node<'_>) {
     let old = definition("cluster");
     let name = old["metadata"]["name"].as_str().unwrap();
     api.delete(&old);
     wait_until("the CRD to be deleted", || api.all_like(&old).iter().all(|crd| crd["metadata"]["name"] != name));
-    let file = tools::share("policy_api", "v1alpha2").join("policy.networking.k8s.io_clusternetworkpolicies.yaml");
-    api.apply_definition(name, &fs::read_to_string(file).unwrap().replace("v1alpha2", "v1beta1")).unwrap();
+    let file = tools::share("policy_api", "v1beta1").join("policy.networking.k8s.io_clusternetworkpolicies.yaml");
+    api.apply_definition(name, &fs::read_to_string(file).unwrap().replacen("served: true", "served: false", 1))
+        .unwrap();
     let policy = json!({
         "apiVersion": "policy.networking.k8s.io/v1beta1", "kind": "ClusterNetworkPolicy", "metadata": { "name": "beta" },
         "spec": {
