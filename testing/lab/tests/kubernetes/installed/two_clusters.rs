@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use meshwork_api::model::{PeerState, Peers, Status};
 use meshwork_lab::{Host, Lab, Nat, Progress, administer, eventually, took, took_within};
+use serde_json::json;
 
 use super::cluster::Cluster;
 use super::kubeadm::{self, Networks};
@@ -19,6 +20,8 @@ const WEST_NETWORKS: Networks =
     Networks { services: "10.97.0.0/16,fd00:97::/112", dns: "10.97.0.10", ..Networks::DUAL_STACK };
 /// Plain hosts and their NAT types.
 const PLAIN: [(u16, Nat); 2] = [(4, Nat::PortRestricted), (5, Nat::Symmetric)];
+/// The second cluster's Service, as a socat address.
+const EXPORTED: &str = "TCP:web.default.svc.clusterset.local:80,connect-timeout=2";
 
 #[test]
 #[ignore = "takes minutes: make test-long"]
@@ -42,6 +45,7 @@ fn two_clusters_are_one_mesh_and_neither_needs_the_other() {
     assert_eq!(clusters(lab.host(WEST)).len(), 2);
     reach_each_other(&east, &west);
     a_service_leads_to_the_other_cluster(&east, &west);
+    policy_applies_through_the_service(&east, &west);
     plain_hosts_join(&east, &west, &lab);
 
     the_first_api_server_is_down(&mut east, &west);
@@ -87,7 +91,6 @@ fn pod_on(cluster: &Cluster<'_>, host: u16) -> (String, Vec<String>) {
 
 /// The Service is reachable by name, also after its pod is replaced.
 fn a_service_leads_to_the_other_cluster(east: &Cluster<'_>, west: &Cluster<'_>) {
-    const PLACE: &str = "TCP:web.default.svc.clusterset.local:80,connect-timeout=2";
     west.apply(&service());
     west.kubectl(&["annotate", "service", "web", "meshwork/export=true"]);
     let (asker, _) = east.pods("app=web").swap_remove(0);
@@ -95,7 +98,7 @@ fn a_service_leads_to_the_other_cluster(east: &Cluster<'_>, west: &Cluster<'_>) 
         let (wanted, _) = west.pods("app=web").swap_remove(0);
         let started_at = Instant::now();
         eventually(TIMEOUT, what, || {
-            let reported = east.try_exec(&asker, &["socat", "-T5", "-", PLACE]);
+            let reported = east.try_exec(&asker, &["socat", "-T5", "-", EXPORTED]);
             let is_there = reported.as_ref().is_ok_and(|name| name.trim() == wanted);
             Ok(if is_there {
                 Progress::Done(())
@@ -107,6 +110,42 @@ fn a_service_leads_to_the_other_cluster(east: &Cluster<'_>, west: &Cluster<'_>) 
         took(what, started_at.elapsed());
         recreate_pods(west);
     }
+}
+
+/// Both clusters declare the same pod CIDR. If kube-proxy masqueraded a client, policy would see a node in its place.
+fn policy_applies_through_the_service(east: &Cluster<'_>, west: &Cluster<'_>) {
+    let local = format!("TCP:{}:80,connect-timeout=2", west.cluster_ip("web"));
+    for name in ["allowed", "denied"] {
+        let spec = &web()["spec"]["template"]["spec"];
+        west.apply(&json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec }));
+    }
+    let [allowed, denied] = EAST.map(|host| pod_on(east, host).0);
+    west.kubectl(&["label", "pod", "allowed", "role=allowed"]);
+    east.kubectl(&["label", "pod", &allowed, "role=allowed"]);
+    let clients =
+        [(west, "allowed", &*local), (west, "denied", &local), (east, &allowed, EXPORTED), (east, &denied, EXPORTED)];
+    let expect = |admitted: [bool; 4]| {
+        eventually(TIMEOUT, &format!("the admitted clients to be {admitted:?}"), || {
+            let results = clients.map(|(cluster, pod, service)| cluster.try_exec(pod, &["socat", "-T5", "-", service]));
+            let is_expected = results.iter().zip(admitted).all(|(result, admitted)| match result {
+                Ok(reply) => admitted && reply.starts_with("web-"),
+                Err(error) => !admitted && error.contains("timed out"),
+            });
+            Ok(if is_expected { Progress::Done(()) } else { Progress::Missing(format!("{results:?}")) })
+        })
+        .unwrap();
+    };
+    expect([true; 4]);
+    let peer = json!({
+        "namespaceSelector": { "matchExpressions": [{ "key": "meshwork/cluster", "operator": "Exists" }] },
+        "podSelector": { "matchLabels": { "role": "allowed" } },
+    });
+    west.apply(&json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "web" },
+        "spec": { "podSelector": { "matchLabels": { "app": "web" } }, "ingress": [{ "from": [peer] }] },
+    }));
+    expect([true, false, true, false]);
+    west.kubectl(&["delete", "networkpolicy/web", "pod/allowed", "pod/denied"]);
 }
 
 /// A plain host joins by invitation, attaches a namespace, pings the given addresses and connects to a Service by name.
