@@ -20,8 +20,8 @@ const XTABLES_DIRECTORIES: [&str; 4] =
 /// Where `meshwork_sys::nft` looks for the newer nft.
 const NFT_FALLBACK: &str = "/opt/meshwork/nft";
 
-/// The CA bundle, needed for DNS over TLS.
-const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// The CA bundle, needed for DNS over TLS. This machine's is used only if the sysroot has none.
+const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
 #[derive(Debug, Parser)]
 #[command(name = "mesh-image", version, about = "Build the Meshwork node container image")]
@@ -30,7 +30,7 @@ struct Flags {
     #[arg(long, value_name = "DIRECTORY")]
     programs: PathBuf,
 
-    /// Sysroot with nft, iptables and shared libraries for the target architecture
+    /// Sysroot with nft, iptables, shared libraries and CA bundle for the target architecture
     #[arg(long, value_name = "DIRECTORY", default_value = "/")]
     system: PathBuf,
 
@@ -100,10 +100,11 @@ fn build(flags: &Flags) -> Result<u64, ImageError> {
     let layer = layer.with_link(Path::new("/bin").join(ELECTION), "mesh-cluster").with_folder("/tmp");
     // Runtimes name pod namespaces /var/run/netns/…, and the manifest mounts them at /run/netns.
     let layer = layer.with_folder("/run").with_link("/var/run", "../run");
-    let layer = match std::fs::read(CA_BUNDLE) {
-        Ok(authorities) => layer.with(CA_BUNDLE, authorities, 0o644),
-        Err(_) => layer,
-    };
+    let layer =
+        match std::fs::read(flags.system.join(CA_BUNDLE)).or_else(|_| std::fs::read(Path::new("/").join(CA_BUNDLE))) {
+            Ok(authorities) => layer.with(CA_BUNDLE, authorities, 0o644),
+            Err(_) => layer,
+        };
     let image = Image {
         layer,
         entrypoint: vec!["/bin/meshd".into()],
