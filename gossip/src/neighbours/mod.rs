@@ -44,7 +44,7 @@ use proximity::{RttSpread, any, farthest, is_outlier, near_one, nearer, promisin
 use crate::limits::{
     BUSY_DEGREE, FAST_PRUNE_DELAY, FULL_MESH, FULL_MESH_AGAIN, GATEWAY_RINGS, LAZY_RESELECT_DELAY, LINK_SETUP_TIMEOUT,
     MAX_EXPLORED, MAX_LINKS, MAX_RINGS, MAX_UNREACHABLE_DIALS, MIN_LINKS, MIN_RINGS, NEAR_LINKS, NEARER_INTERVAL,
-    PRUNE_DELAY, RESELECT_DELAY, RING_GROWTH_LOG2, SECOND_DIAL_DELAY, SKIP_DURATION,
+    PRUNE_DELAY, RESELECT_DELAY, RING_GROWTH_LOG2, SECOND_DIAL_DELAY, SKIP_DURATION, STABLE_SIZE_PERIOD,
 };
 
 /// An established link.
@@ -123,6 +123,9 @@ impl Neighbours {
     pub fn changed(&mut self, now: Instant, random: Random<'_>, links: usize, synced: bool) {
         let pause = if links == 0 || (synced && !self.sparse) {
             Duration::ZERO
+        } else if !self.sparse {
+            // During its first sync, a large mesh looks like a small one whose members should all be dialled.
+            STABLE_SIZE_PERIOD + jitter(RESELECT_DELAY, random())
         } else if links < self.enough() && !self.growth.holds_back(now, links) {
             jitter(RESELECT_DELAY, random())
         } else {
@@ -435,4 +438,19 @@ fn full_mesh(view: &View, me: PeerId) -> (BTreeSet<PeerId>, BTreeSet<PeerId>) {
 /// Returns a random fraction of `whole`.
 fn jitter(whole: Duration, random: u64) -> Duration {
     whole.mul_f64((random >> 11) as f64 / (1_u64 << 53) as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newcomer_selects_neighbours_after_its_first_sync_or_a_timeout() {
+        let now = Instant::now();
+        let mut neighbours = Neighbours::new(PeerId([1; 16]), now);
+        neighbours.changed(now, &mut || 0, 1, false);
+        assert_eq!(neighbours.poll_timeout(), now + STABLE_SIZE_PERIOD);
+        neighbours.changed(now, &mut || 0, 1, true);
+        assert_eq!(neighbours.poll_timeout(), now);
+    }
 }
