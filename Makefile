@@ -60,7 +60,7 @@ test-release:
 	@scripts/setup registry
 	COMPRESSION=none $(MAKE) release IMAGE=$(TEST_IMAGE) DIST=$(TARGET)/test-dist PROFILE=dev \
 		ARCHITECTURES="$(or $(ARCHITECTURES),$(shell dpkg --print-architecture))"
-	$(ROOT) unshare --net scripts/test-release $(TARGET)/test-dist $(TEST_IMAGE) dev
+	$(ROOT) env CARGO_TARGET_DIR=$(abspath $(TARGET)) unshare --net scripts/test-release $(TARGET)/test-dist $(TEST_IMAGE) dev
 
 # Runs a small mesh in network namespaces.
 demo:
