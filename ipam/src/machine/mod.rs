@@ -288,7 +288,7 @@ impl Ipam {
     #[must_use]
     pub fn status(&self) -> Status {
         let mut status = self.diagnostics().status(view!(self));
-        if let Some(reason) = self.auto_removal.stall_reason() {
+        if let Some(reason) = self.auto_removal.stall_reason(view!(self)) {
             status.reason = format!("{}; {reason}", status.reason);
         }
         status

@@ -37,8 +37,6 @@ pub(crate) struct AutoRemoval {
     /// would remove peers while a partition heals.
     majority_since: Option<Instant>,
     retry_at: BTreeMap<PeerId, Instant>,
-    /// The latest scan found an unreachable peer whose timeout is not running.
-    is_stalled: bool,
 }
 
 impl AutoRemoval {
@@ -57,8 +55,14 @@ impl AutoRemoval {
     }
 
     /// Why unreachable peers are not removed although a timeout is set, if that is so.
-    pub(crate) fn stall_reason(&self) -> Option<&'static str> {
-        self.is_stalled.then_some(
+    pub(crate) fn stall_reason(&self, view: &View<'_>) -> Option<&'static str> {
+        let voters = self.timeout.map(|_| Voters::new(view))?;
+        let is_dead = |peer| {
+            peer != view.me
+                && !view.peers.is_reachable(peer)
+                && matches!(self.trigger(view, peer), Some((Trigger::Dead, _)))
+        };
+        (!is_in_majority(view, &voters) && voters.iter().any(is_dead)).then_some(
             "automatic removal of dead peers is suspended until this node is confirmed and reaches more than half of the \
              nodes; restore them, or run `meshctl peer remove`",
         )
@@ -75,9 +79,7 @@ impl AutoRemoval {
             return due;
         }
         let voters = Voters::new(view);
-        let in_majority = view.confirmed && voters.more_than_half(|node| view.peers.is_reachable(node));
-        self.majority_since = in_majority.then(|| self.majority_since.unwrap_or(view.now));
-        self.is_stalled = false;
+        self.majority_since = is_in_majority(view, &voters).then(|| self.majority_since.unwrap_or(view.now));
         self.retry_at.retain(|_, at| view.now < *at);
         let stagger =
             STAGGER * view.peers.alive().range(..view.me).filter(|peer| view.shares_range(**peer)).count() as u32;
@@ -88,7 +90,6 @@ impl AutoRemoval {
                 Trigger::Departed { .. } => Some(absent),
                 Trigger::Dead => self.majority_since.map(|since| since.max(absent)),
             };
-            self.is_stalled |= since.is_none();
             let has_waited = since.is_some_and(|since| view.now.duration_since(since) >= delay.saturating_add(stagger));
             if has_waited && view.confirmed && !view.draining && !self.retry_at.contains_key(&peer) {
                 self.retry_at.insert(peer, view.now + RETRY_INTERVAL);
@@ -110,6 +111,10 @@ impl AutoRemoval {
             _ => Some((Trigger::Dead, self.timeout?)),
         }
     }
+}
+
+fn is_in_majority(view: &View<'_>, voters: &Voters) -> bool {
+    view.confirmed && voters.more_than_half(|node| view.peers.is_reachable(node))
 }
 
 /// Whether a peer used this node's range. Clusters with other ranges reclaim their own blocks.

@@ -13,7 +13,7 @@ use meshwork_api::model::{
     StatusReport, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
-use meshwork_ipam::Input;
+use meshwork_ipam::{Input, RemovalError};
 use meshwork_state::Switch;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -124,6 +124,10 @@ async fn remove_peer(State(services): State<Services>, Body(request): Body<Remov
     // Repeated nevertheless, because the first remover may have left blocks behind.
     match services.allocator.remove(peer.id, force, timeout).await {
         Ok(addresses) => Ok(Json(RemovalReport::new(Removed { peer, addresses }, already_removed))),
+        // After a forced removal, the peer has not yet been unreachable for long enough to repeat it.
+        Err(RemovalError::Alive(_)) if already_removed => {
+            Ok(Json(RemovalReport::new(Removed { peer, addresses: 0 }, true)))
+        }
         Err(error) => {
             let message = services.node.with_nicknames(error.to_string()).await?;
             Err(ApiError::of_removal(&error, message))
