@@ -23,10 +23,10 @@ pub(crate) fn remove(global: &Global, client: &Client, name: &str, force: bool) 
 }
 
 fn describe(name: &str, report: &RemovalReport, width: Width) -> String {
-    if report.already_removed && report.removed.addresses == 0 {
-        format!("{} was already removed; nothing changed\n", sanitize(name))
-    } else {
-        table::removed(&report.removed, width)
+    match (report.already_removed, report.removed.addresses) {
+        (false, _) => table::removed(&report.removed, width),
+        (true, 0) => format!("{} was already removed; nothing changed\n", sanitize(name)),
+        (true, count) => format!("{} was already removed; this node has {count} of its addresses\n", sanitize(name)),
     }
 }
 

@@ -5,10 +5,10 @@ use std::io::Read as _;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use meshwork_sys::sysctl;
 
-use super::source::MAX_FILE_BYTES;
+use super::source::{MAX_FILE_BYTES, run, stdout};
 use super::{Content, LOG_LINES, Source};
 
 const FILES: [(&str, &str); 9] = [
@@ -60,8 +60,15 @@ pub(super) fn sources() -> Vec<Source> {
     }
     for (program, unit) in [("meshd", "meshwork.service"), ("mesh-npc", "mesh-npc.service")] {
         let mut journal = Command::new("journalctl");
-        journal.args(["--no-pager", "--output", "short-iso-precise", "--lines", LOG_LINES, "--unit", unit]);
-        sources.push(Source::command(format!("logs/{program}.log"), Content::Text, journal));
+        journal.args(["--no-pager", "--quiet", "--output", "short-iso-precise", "--lines", LOG_LINES, "--unit", unit]);
+        sources.push(Source::new(format!("logs/{program}.log"), format!("journalctl --unit {unit}"), move |timeout| {
+            let log = stdout(run(&mut journal, timeout)?)?;
+            ensure!(
+                !log.is_empty(),
+                "the journal has no entries for {unit}; if {program} runs otherwise, send its log too"
+            );
+            Ok(log)
+        }));
     }
     sources
 }

@@ -49,6 +49,7 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.line("Peers", states(&response.peers));
     if !report.dead_peers.is_empty() {
         text.line("DeadPeers", first_names(&report.dead_peers, width));
+        text.line("Remedy", "if a dead peer will not return, free its addresses with `meshctl peer remove NAME`");
     }
     if response.clusters.len() > 1 {
         let clusters = response.clusters.iter().map(|(name, count)| format!("{name} {count}"));
@@ -190,6 +191,7 @@ mod tests {
         assert!(!text(0, Width::Normal).contains("DeadPeers"));
         assert!(text(3, Width::Normal).contains(&format!("{three}\n")));
         assert!(text(5, Width::Normal).contains(&format!("{three} and 2 more\n")));
+        assert!(text(1, Width::Normal).contains("meshctl peer remove"));
         assert!(text(5, Width::Wide).contains("(h5)\n"));
     }
 
