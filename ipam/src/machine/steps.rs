@@ -215,7 +215,9 @@ impl Ipam {
 
     fn answer_offers(&mut self, out: &mut Decision) {
         let offers = self.transfers.take_offers();
-        self.accept_or_decline(offers, self.snapshot.spare_capacity() > 0, out);
+        // Nodes that start to drain together would otherwise pass blocks to each other until gossip tells them.
+        let accepts = self.snapshot.spare_capacity() > 0 && !self.drain.is_active();
+        self.accept_or_decline(offers, accepts, out);
     }
 
     /// Returns the number of addresses gained.

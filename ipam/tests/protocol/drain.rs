@@ -63,3 +63,17 @@ fn a_draining_witness_stays_if_no_other_is_alive() {
     assert_eq!((mesh.left.clone(), mesh.owned(2)), (Some(Ok(())), 0));
     assert!(mesh.witnesses(0).contains(&mesh.id(2)), "a dead witness cannot commit the transfers");
 }
+
+#[test]
+fn nodes_that_drain_together_do_not_pass_blocks_to_each_other() {
+    for leaving in [&[3, 4][..], &[2, 3, 4], &[1, 2, 3, 4]] {
+        let mut mesh = LosslessMesh::new("10.32.0.0/12", 5);
+        assert!((0..5).all(|node| mesh.lease(node, "node").is_ok()));
+        mesh.gossip();
+        let deadline = mesh.now + 60 * SECOND;
+        mesh.input_together(leaving, || Input::Leave { token: 99, deadline });
+        (0..30).for_each(|_| mesh.advance(SECOND));
+        assert!(leaving.iter().all(|node| mesh.owned(*node) == 0), "{leaving:?}");
+        assert_eq!((0..5).map(|node| mesh.owned(node)).sum::<u64>(), 1 << 20, "nothing is lost");
+    }
+}

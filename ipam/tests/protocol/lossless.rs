@@ -128,6 +128,12 @@ impl LosslessMesh {
         (0..self.nodes.len()).for_each(|node| self.input(node, Input::Tick));
     }
 
+    /// Gives several nodes an input before any message or gossip is delivered.
+    pub fn input_together(&mut self, nodes: &[usize], input: impl Fn() -> Input) {
+        nodes.iter().for_each(|node| self.step(*node, input()));
+        self.input(0, Input::Tick);
+    }
+
     /// Processes an input and all resulting messages and gossip.
     pub fn input(&mut self, node: usize, input: Input) {
         self.step(node, input);
