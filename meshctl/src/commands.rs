@@ -8,6 +8,7 @@ use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
     ClusterName, Done, Exposure, ForceEncryption, LogFilter, Status, StatusReport, Target, VersionInfo,
 };
+use meshwork_api::netcheck::{Netcheck, Udp};
 use serde::Serialize;
 
 use crate::cli::{
@@ -46,6 +47,12 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             show(global, &client, table::connections)
         }
         Command::Paths => show(global, &client, table::paths),
+        Command::Ping(arguments) => crate::ping::run(global, &client, arguments),
+        Command::Netcheck => {
+            let report: Netcheck = client.post("/v1/netcheck", &Done {})?;
+            print(global.output, &report, table::netcheck)?;
+            Ok(report.udp != Udp::Blocked)
+        }
         Command::Join(arguments) => membership::join(global, &client, arguments),
         Command::Invite(arguments) => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),

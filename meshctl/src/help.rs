@@ -8,7 +8,10 @@ use crate::cli::Command;
 /// `scripts/man-pages` and the reference generator find subcommands under headings that end with "commands:".
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Setup", &["check", "join", "invite", "leave", "secret"]),
-    ("Diagnostic", &["status", "peers", "connections", "paths", "events", "map", "ui", "report", "log"]),
+    (
+        "Diagnostic",
+        &["status", "peers", "connections", "paths", "ping", "netcheck", "events", "map", "ui", "report", "log"],
+    ),
     ("Peer and cluster", &["connect", "forget", "peer", "rmpeer", "drain", "clusters", "cluster"]),
     ("Pod and address", &["ps", "attach", "detach", "expose", "hide", "ipam"]),
     ("DNS, service and policy", &["dns", "services", "service", "policy", "multicast"]),

@@ -17,6 +17,7 @@ mod map;
 mod membership;
 mod namespaces;
 mod output;
+mod ping;
 mod pods;
 mod policy;
 mod progress;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
-    ClusterState, Clusters, ConnectionState, Connections, Ipam, IpamState, Multicast, Paths, PeerState, Peers, Status,
+    ClusterState, Clusters, ConnectionState, Connections, Ipam, IpamState, Multicast, PathsReport, PeerState, Peers,
+    Status,
 };
 use meshwork_api::service::Services;
 use serde::Serialize;
@@ -83,12 +84,13 @@ impl Resource for Multicast {
     }
 }
 
-impl Resource for Paths {
+impl Resource for PathsReport {
     const ROUTE: &str = "/v1/paths";
 
     fn awaited(&self) -> Option<String> {
-        let (up, all) = (self.paths.iter().filter(|path| path.up).count(), self.paths.len());
-        (all == 0 || up < all).then(|| format!("paths to all peers: {up} of {all} are up"))
+        let (paths, idle) = (&self.paths.paths, self.idle.len());
+        let (up, all) = (paths.iter().filter(|path| path.up).count(), paths.len());
+        (all == 0 || up + idle < all).then(|| format!("paths to all peers: {up} of {all} are up"))
     }
 }
 
@@ -141,7 +143,7 @@ pub(crate) fn read<A: Resource>(client: &Client, wait: Option<Duration>) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use meshwork_api::model::{RelayedTraffic, VxlanTraffic};
+    use meshwork_api::model::Paths;
 
     use super::*;
     use crate::table::samples;
@@ -152,11 +154,12 @@ mod tests {
         assert!(samples::connections().is_complete());
         assert!(samples::ipam().is_success());
         assert!(!samples::peers().is_complete(), "the only other member is suspect");
-        assert!(!samples::paths().is_complete(), "one path is down");
-        assert!(
-            !Paths { api: 1, paths: vec![], clear: VxlanTraffic::default(), relayed: RelayedTraffic::default() }
-                .is_complete()
-        );
+        let Paths { paths, .. } = samples::paths();
+        let report = |paths, idle| PathsReport::new(Paths { paths, ..samples::paths() }, idle);
+        let not_up = paths.iter().filter(|path| !path.up).map(|path| path.peer).collect();
+        assert!(!report(paths.clone(), vec![]).is_complete(), "one path is down");
+        assert!(report(paths, not_up).is_complete(), "an idle path never comes up by itself");
+        assert!(!report(vec![], vec![]).is_complete());
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
+//! - `rpc`: encrypted requests between nodes
 //! - [`observe`]: events and health
 //!
 //! [`api`], [`tasks`], `health` and [`takeover`] are clients of the event loop. Dependencies between modules point one
@@ -32,6 +33,7 @@ pub mod paths;
 pub mod peering;
 pub mod policy;
 mod random;
+mod rpc;
 mod runtime_files;
 pub mod services;
 mod store;
@@ -45,3 +47,5 @@ mod timers;
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
+#[doc(hidden)]
+pub use rpc::message::reencode as reencode_rpc_message;

@@ -57,6 +57,10 @@ impl Fixture {
         self.run(2);
     }
 
+    pub(crate) fn peer(&mut self, id: PeerId) -> &mut Mesh {
+        self.peers.get_mut(&id).unwrap()
+    }
+
     /// Advances the clock, delivers frames and keeps the records of `h1` current.
     pub(crate) fn run(&mut self, seconds: u32) {
         for _ in 0..seconds * 20 {
@@ -105,7 +109,7 @@ pub(crate) fn node(now: Instant, number: u8, flags: &[&str], secrets: Secrets) -
         nickname: config.nickname.clone(),
         cluster: config.cluster.clone(),
         software: String::new(),
-        noise_key: [number; 32],
+        noise_key: identity(number).noise_public(),
         prefers_aes: false,
         encryption: config.encryption,
         endpoints: vec![(host_address(number), 6783).into()],

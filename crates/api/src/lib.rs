@@ -13,6 +13,7 @@ pub mod health;
 pub mod install;
 pub mod link;
 pub mod model;
+pub mod netcheck;
 #[cfg(test)]
 mod openapi;
 pub mod policy;

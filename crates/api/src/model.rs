@@ -17,7 +17,7 @@ pub use multicast::{Group, GroupSender, Multicast};
 pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };
-pub use reports::{RemovalReport, StatusReport};
+pub use reports::{PathsReport, RemovalReport, StatusReport};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::model::*;

@@ -175,6 +175,18 @@ pub struct CandidateStatus {
     pub loss: Option<f64>,
 }
 
+/// The newest answered probe on the active path to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ProbeSample {
+    /// When the probe was sent.
+    pub sent: Instant,
+    /// Its round-trip time.
+    pub rtt: Duration,
+    /// This node's address as the peer sees it. `None` on a relayed path.
+    pub reflexive_address: Option<SocketAddr>,
+}
+
 /// A change of the active path to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathChange {

@@ -41,9 +41,11 @@ pub mod header;
 
 pub use compat::*;
 pub use config::{
-    CandidateStatus, ControlSink, DatapathOptions, Desired, PathChange, PathState, PathStatus, RelayConfig, RelayStats,
-    SeekRelays, TunnelConfig, TunnelError, TunnelPeer,
+    CandidateStatus, ControlSink, DatapathOptions, Desired, PathChange, PathState, PathStatus, ProbeSample,
+    RelayConfig, RelayStats, SeekRelays, TunnelConfig, TunnelError, TunnelPeer,
 };
+#[doc(hidden)]
+pub use crypto::primitives::noise_resolver;
 pub use handover::Handover;
 pub use header::is_ours;
 pub use io::tunnel::Tunnel;

@@ -13,6 +13,7 @@ use meshwork_npc::names::{self, NameError};
 use crate::help::{self, examples};
 use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
+use crate::ping::PingArguments;
 use crate::report::ReportArguments;
 use crate::service::{ExportedPort, port};
 use crate::ui::UiArguments;
@@ -47,6 +48,11 @@ pub(crate) struct Global {
 impl Global {
     pub(crate) fn timeout(&self) -> Duration {
         if self.wait { self.wait_timeout() } else { Duration::from_secs(self.timeout.unwrap_or(15).into()) }
+    }
+
+    /// The limit of a subcommand that runs until it is done unless `--timeout` is given.
+    pub(crate) fn explicit_timeout(&self) -> Option<Duration> {
+        self.timeout.map(|seconds| Duration::from_secs(seconds.into()))
     }
 
     /// The timeout of a subcommand that waits for a condition.
@@ -116,6 +122,16 @@ pub(crate) enum Command {
     Connections,
     /// Show the data path to each peer
     Paths,
+    /// Probe the data path to a peer, and show its RTT, MTU and encryption
+    ///
+    /// The daemons answer these probes, so network policy and `hide` do not affect them. Exits with 1 if no probe is
+    /// answered.
+    #[command(after_help = examples(&["ping node-2", "ping node-2 --count 10 -o json"]))]
+    Ping(PingArguments),
+    /// Test UDP reachability, and show reflexive addresses, the NAT type and usable relays
+    ///
+    /// Exits with 1 if no peer can be reached directly.
+    Netcheck,
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.

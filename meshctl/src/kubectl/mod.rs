@@ -32,13 +32,14 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_LIST_BYTES: usize = 1 << 30;
 
 /// Read-only commands and their read-only subcommands. All others need `--node`.
-const READ_ONLY: [(&str, &[&str]); 12] = [
+const READ_ONLY: &[(&str, &[&str])] = &[
     ("status", &["peers", "connections", "targets", "dns", "ipam"]),
     ("ps", &[]),
     ("check", &["install"]),
     ("peers", &[]),
     ("connections", &[]),
     ("paths", &[]),
+    ("netcheck", &[]),
     ("events", &[]),
     ("version", &[]),
     ("ipam", &["status", "check"]),

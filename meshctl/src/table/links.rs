@@ -1,6 +1,8 @@
 //! `meshctl connections` and `meshctl paths`.
 
-use meshwork_api::model::{CandidatePath, Connection, Connections, Direction, Path, PathKind, Paths};
+use std::collections::BTreeSet;
+
+use meshwork_api::model::{CandidatePath, Connection, Connections, Direction, Path, PathKind, PathsReport};
 use meshwork_wire::PeerId;
 
 use super::{Width, by_cluster, columns, columns_for, list, peer, variant_name};
@@ -41,7 +43,9 @@ fn reason(connection: &Connection) -> String {
 }
 
 /// One line per peer, with its active path and the path's quality.
-pub(crate) fn paths(response: &Paths, width: Width) -> String {
+pub(crate) fn paths(report: &PathsReport, width: Width) -> String {
+    let (response, idle) = (&report.paths, BTreeSet::from_iter(&report.idle));
+    let idle_or_down = |path: &Path| if idle.contains(&path.peer) { "idle" } else { "down" };
     // Relays always use short IDs; the first column has the full ones.
     let name = |id: &PeerId| {
         let known = response.paths.iter().find(|path| path.peer == *id);
@@ -51,7 +55,7 @@ pub(crate) fn paths(response: &Paths, width: Width) -> String {
         [
             peer(width, &path.peer, &path.nickname),
             route(path, name),
-            if path.up { "up" } else { "down" }.to_owned(),
+            if path.up { "up" } else { idle_or_down(path) }.to_owned(),
             if path.encrypted { "encrypted" } else { "unencrypted" }.to_owned(),
             path.mtu.to_string(),
             path.rtt_us.map(round_trip).unwrap_or_default(),
@@ -102,7 +106,7 @@ fn candidate(candidate: &CandidatePath, name: impl Fn(&PeerId) -> String) -> Str
 }
 
 /// `direct 203.0.113.5:6783`, `vxlan 203.0.113.5:6784`, `relay via a1b2c3d4(node-1)`.
-fn route(path: &Path, name: impl Fn(&PeerId) -> String) -> String {
+pub(crate) fn route(path: &Path, name: impl Fn(&PeerId) -> String) -> String {
     let kind = variant_name(&path.kind);
     match (path.kind, path.endpoint) {
         (PathKind::Relay, _) => format!("{kind} via {}", list(path.via.iter().map(name))),
@@ -123,12 +127,12 @@ mod tests {
 
     #[test]
     fn paths_show_the_route_and_reason() {
-        insta::assert_snapshot!(paths(&samples::paths(), Width::Normal));
+        insta::assert_snapshot!(paths(&PathsReport::new(samples::paths(), vec![]), Width::Normal));
     }
 
     #[test]
     fn wide_paths_show_ciphers_and_traffic() {
-        insta::assert_snapshot!(paths(&samples::paths(), Width::Wide));
+        insta::assert_snapshot!(paths(&PathsReport::new(samples::paths(), vec![]), Width::Wide));
     }
 
     #[test]

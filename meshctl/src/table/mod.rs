@@ -9,6 +9,7 @@ pub(crate) mod events;
 mod ipam;
 mod links;
 mod multicast;
+mod netcheck;
 mod peers;
 mod policy;
 mod services;
@@ -22,9 +23,10 @@ pub(crate) use clusters::{clusters, revocation};
 use comfy_table::{Table, presets};
 pub(crate) use dns::{answers, records};
 pub(crate) use ipam::{drained, ipam, pods};
-pub(crate) use links::{connections, paths};
+pub(crate) use links::{connections, paths, route};
 use meshwork_wire::PeerId;
 pub(crate) use multicast::multicast;
+pub(crate) use netcheck::netcheck;
 pub(crate) use peers::{peers, removed};
 pub(crate) use policy::policies;
 pub(crate) use services::services;
@@ -92,7 +94,7 @@ fn by_cluster<T>(items: &[T], cluster: impl Fn(&T) -> &str, table: impl Fn(&[&T]
 }
 
 /// `a1b2c3d4(node-1)`, as in `weave status`. Wide output has the full ID.
-fn peer(width: Width, id: &PeerId, nickname: &str) -> String {
+pub(crate) fn peer(width: Width, id: &PeerId, nickname: &str) -> String {
     let id = if width == Width::Wide { id.to_string() } else { id.short() };
     if nickname.is_empty() { id } else { format!("{id}({nickname})") }
 }

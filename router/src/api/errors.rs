@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 
 use crate::datapath::kernel::driver::KernelError;
 use crate::node::{ClusterError, NameError, NodeGone};
+use crate::rpc::RpcError;
 
 /// The result of a handler.
 pub(super) type Reply<T> = Result<Json<T>, ApiError>;
@@ -76,6 +77,22 @@ impl From<NodeGone> for ApiError {
             "the daemon is shutting down",
             "try again after it has restarted",
         )
+    }
+}
+
+impl From<RpcError> for ApiError {
+    fn from(error: RpcError) -> Self {
+        let (status, code) = match error {
+            RpcError::ShuttingDown => return NodeGone.into(),
+            RpcError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, "peer_unreachable"),
+            RpcError::Timeout { .. } => (StatusCode::GATEWAY_TIMEOUT, "peer_timeout"),
+            RpcError::Unsupported { .. } => (StatusCode::NOT_IMPLEMENTED, "peer_too_old"),
+            RpcError::Forbidden { .. } => (StatusCode::FORBIDDEN, "forbidden"),
+            RpcError::RateLimited { .. } => (StatusCode::TOO_MANY_REQUESTS, "rate_limited"),
+            RpcError::Failed { .. } => (StatusCode::BAD_GATEWAY, "peer_failed"),
+            RpcError::TooLarge { .. } => (StatusCode::BAD_REQUEST, "bad_request"),
+        };
+        Self::new(status, code, error.to_string(), "")
     }
 }
 

@@ -3,6 +3,7 @@
 //! Handlers only call the event loop, the allocator or the kernel thread and return the shared models. Only root can
 //! open the socket.
 
+mod context;
 mod dns;
 mod dns_metrics;
 mod errors;
@@ -10,8 +11,11 @@ mod errors;
 pub mod fuzzing;
 mod leases;
 mod metrics;
+mod netcheck;
+mod ping;
 mod pods;
 mod policy;
+mod remote;
 mod routes;
 mod services;
 mod slots;

@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model::{
     API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, ForceEncryption, Ipam, LogFilter,
-    MeshLinks, Multicast, Paths, PeerName, PeerState, Peers, Removal, RemovalReport, Removed, RevokedCluster,
+    MeshLinks, Multicast, PathsReport, PeerName, PeerState, Peers, Removal, RemovalReport, Removed, RevokedCluster,
     StatusReport, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
@@ -18,8 +18,9 @@ use meshwork_state::Switch;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
+use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
-use super::{Services, dns, leases, pods, policy, services, streams, takeover};
+use super::{Services, dns, leases, netcheck, ping, pods, policy, remote, services, streams, takeover};
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::observe::health::sort_causes_first;
@@ -38,10 +39,12 @@ pub async fn serve(
     listener_state: watch::Receiver<ListenerState>,
 ) -> std::io::Result<()> {
     let listener = Pausable { listener, listener_state: listener_state.clone() };
-    axum::serve(listener, router(services)).with_graceful_shutdown(closed(listener_state)).await
+    let context = Context::new(services);
+    meshwork_supervisor::spawn("peer request server", remote::serve(context.clone()));
+    axum::serve(listener, router(context)).with_graceful_shutdown(closed(listener_state)).await
 }
 
-fn router(services: Services) -> Router {
+fn router(context: Context) -> Router {
     Router::new()
         .route("/v1/status", get(status))
         .route("/v1/health", get(health))
@@ -53,6 +56,8 @@ fn router(services: Services) -> Router {
         .route("/v1/clusters/admit", post(admit))
         .route("/v1/links", get(links))
         .route("/v1/paths", get(paths))
+        .route("/v1/ping", post(ping::ping))
+        .route("/v1/netcheck", post(netcheck::netcheck))
         .route("/v1/multicast", get(multicast))
         .route("/v1/ipam", get(ipam))
         .route("/v1/ipam/trust", post(trust))
@@ -87,7 +92,7 @@ fn router(services: Services) -> Router {
         .fallback(unknown)
         .method_not_allowed_fallback(wrong_method)
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LIMIT))
-        .with_state(services)
+        .with_state(context)
 }
 
 async fn status(State(services): State<Services>) -> Reply<StatusReport> {
@@ -163,7 +168,7 @@ async fn links(State(services): State<Services>) -> Reply<MeshLinks> {
     Ok(Json(services.node.mesh_links().await?))
 }
 
-async fn paths(State(services): State<Services>) -> Reply<Paths> {
+async fn paths(State(services): State<Services>) -> Reply<PathsReport> {
     Ok(Json(services.node.paths().await?))
 }
 

@@ -311,6 +311,12 @@ impl Mesh {
         self.cluster_of(node) != self.config.cluster
     }
 
+    /// Whether a node may inspect and use this node's pods: it holds a mesh secret or belongs to this cluster.
+    pub(crate) fn is_trusted(&self, node: PeerId) -> bool {
+        let is_admitted = self.record(node).is_some() && !self.trust.excludes(node);
+        node == self.me() || is_admitted && (self.trust.has_mesh_secret(node) || !self.is_in_other_cluster(node))
+    }
+
     fn cluster_uid_of(&self, peer: PeerId) -> Option<String> {
         Some(self.gossip.get::<Affiliations>(peer, &())?.uid).filter(|uid| !uid.is_empty())
     }

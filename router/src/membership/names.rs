@@ -45,6 +45,12 @@ pub(crate) fn find_peer(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
     })
 }
 
+/// Finds a peer or this node.
+pub(crate) fn find_node(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
+    let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
+    resolve(name, [own]).or_else(|_| find_peer(mesh, name))
+}
+
 /// Finds the target of `peer remove`, which may be this node. If a host was rebuilt under the name of a lost one, the
 /// unreachable peer is meant.
 pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {

@@ -116,7 +116,7 @@ impl Trust {
         authenticator::sign_revocation(&self.secrets, cluster, revision, revoked)
     }
 
-    pub(super) fn has_mesh_secret(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_mesh_secret(&self, peer: PeerId) -> bool {
         !self.excludes(peer) && !self.cluster_keys.contains_key(&peer)
     }
 

@@ -24,6 +24,7 @@ use crate::paths::probe_socket::Frame;
 use crate::paths::vxlan_peers;
 use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
 use crate::peering::manager;
+use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
 
 impl Node {
@@ -62,6 +63,9 @@ impl Node {
             },
             Event::Message { from, topic: IDENTITY_TOPIC, payload } => {
                 self.peering.handle_message(now, &mut self.mesh.link_driver(), from, &payload);
+            }
+            Event::Message { from, topic: RPC_TOPIC, payload } => {
+                self.rpc.handle_message(now, &mut self.mesh.writer(), from, &payload);
             }
             Event::Synced { peer } if self.mesh.trust().refuses(peer) => {
                 self.peering.close_if_refused(now, &mut self.mesh.link_driver(), peer);

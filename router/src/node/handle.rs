@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use meshwork_api::event::{Event, PodChange};
@@ -17,7 +17,7 @@ use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
 use meshwork_sys::multicast::MulticastSocket;
-use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, SeekRelays, Verdicts};
+use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, ProbeSample, SeekRelays, Verdicts};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
@@ -28,9 +28,13 @@ use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
 use crate::handover::{HandoverChannel, HandoverError};
+use crate::membership::names::find_node;
 use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
 use crate::observe::work::Work;
+use crate::paths;
+use crate::peering::control::inbound_probe::InboundProbes;
+use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
 
 /// Enough for a burst of CNI calls and scrapes.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -105,7 +109,25 @@ impl NodeHandle {
         Ok(applied.await.map(|()| addresses))
     }
 
+    /// Calls a method on another node or on this one.
+    pub(crate) async fn call<M: Method>(
+        &self,
+        peer: PeerId,
+        request: M::Request,
+        timeout: Duration,
+    ) -> Result<M::Response, RpcError> {
+        let request = rpc::Request::new::<M>(&request)?;
+        let started = self.ask(move |node| node.rpc.call(Instant::now(), &mut node.mesh.writer(), peer, request));
+        started.await.map_err(|NodeGone| RpcError::ShuttingDown)??.response::<M>(timeout).await
+    }
+
     requests! { node;
+        fn accept_calls() -> mpsc::Receiver<(Call, Responder)> = node.rpc.accept();
+        fn respond(responder: Responder, outcome: Outcome) -> () =
+            node.rpc.respond(Instant::now(), &mut node.mesh.writer(), responder, outcome);
+        fn find_peer(name: String) -> Result<model::PeerName, NameError> =
+            find_node(&node.mesh, &name).map(|id| node.mesh.peer_name(id));
+
         fn status() -> model::Status = node.status();
         fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
         fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>, Work) =
@@ -131,7 +153,17 @@ impl NodeHandle {
         fn admit_cluster(name: String) -> Result<(), ClusterError> = node.admit_cluster(&name);
         fn set_secrets(secrets: Secrets) -> () = node.set_secrets(secrets);
         fn secrets_refused(reason: String) -> () = node.secrets_refused(&reason);
-        fn paths() -> model::Paths = node.paths();
+        fn paths() -> model::PathsReport = node.paths_report();
+        fn path(peer: PeerId) -> Option<model::Path> = node.path(peer);
+        fn probe_tunnel(peer: PeerId) -> bool = node.io.tunnel.probe(peer);
+        fn last_tunnel_probe(peer: PeerId) -> Option<ProbeSample> = node.io.tunnel.probe_sample(peer);
+        fn probe_vxlan(peer: PeerId) -> bool = node.vxlan.probe_now(Instant::now(), peer);
+        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.vxlan.last_probe(peer);
+        fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
+            node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
+        fn local_endpoints() -> Vec<SocketAddr> = node.host.local_endpoints();
+        fn relay_limit() -> u32 = node.mesh.config().relay_limit;
+        fn inbound_probes() -> InboundProbes = node.io.control_queue.inbound_probes().clone();
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
 

@@ -80,6 +80,7 @@ use crate::peering::control::LinkEvent;
 use crate::peering::duplicates::RollbackDetector;
 use crate::peering::manager::Peering;
 use crate::policy::labels::Labels;
+use crate::rpc::Rpc;
 use crate::services::exports::Exports;
 pub use crate::services::exports::{ExportError, HOST};
 use crate::services::registry::Registry;
@@ -108,6 +109,7 @@ pub struct Node {
     roster: Roster,
     peering: Peering,
     rollback: RollbackDetector,
+    rpc: Rpc,
 
     allocator_feed: AllocatorFeed,
     publisher: Publisher,
@@ -269,6 +271,7 @@ impl Node {
             allocator_batch: Batch::default(),
             datapath_batch: Batch::default(),
             work: Work::default(),
+            rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity)),
             peering: Peering::new(now, &mesh, parts.control, identity, run),
             roster: Roster::new(now, restored.peers.clone()),
             rollback: RollbackDetector::default(),

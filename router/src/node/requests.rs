@@ -253,6 +253,16 @@ impl Node {
         paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel.paths(), tunnel.relayed(), self.host.mtu())
     }
 
+    pub(super) fn paths_report(&self) -> model::PathsReport {
+        paths::report::with_idle_peers(&self.mesh, self.paths(), &self.io.tunnel.active_paths())
+    }
+
+    pub(super) fn path(&self, peer: PeerId) -> Option<model::Path> {
+        let (kernel, tunnel) = (self.io.kernel.health(), &self.io.tunnel);
+        let one = vec![tunnel.path(peer)?];
+        paths::report::paths(&self.mesh, &self.vxlan, &kernel, one, tunnel.relayed(), self.host.mtu()).paths.pop()
+    }
+
     /// Forces encryption for a peer, or returns to what both sides allow.
     pub fn seal(&mut self, now: Instant, peer: &str, sealed: bool) -> Result<(), NameError> {
         let peer = names::find_peer(&self.mesh, peer)?;

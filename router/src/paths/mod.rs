@@ -9,6 +9,7 @@
 mod capture;
 pub(crate) mod endpoints;
 pub(crate) mod monitor;
+pub(crate) mod nat;
 pub(crate) mod probe_socket;
 pub(crate) mod report;
 pub(crate) mod self_test;

@@ -1,9 +1,12 @@
 //! Paths in the API and in status reasons.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use meshwork_api::model::{API_VERSION, CandidatePath, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic};
+use meshwork_api::model::{
+    API_VERSION, CandidatePath, Path, PathKind, Paths, PathsReport, RelayedTraffic, VxlanTraffic,
+};
 use meshwork_gossip::MemberState;
 use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, RelayStats};
 
@@ -29,6 +32,20 @@ pub(crate) fn paths(
         clear: VxlanTraffic { sent_bytes: traffic.sent_bytes, received_bytes: traffic.received_bytes },
         relayed: RelayedTraffic { bytes: relayed.bytes, ways: relayed.ways as u64 },
     }
+}
+
+/// `active` are the tunnel's paths that have a session or a handshake.
+pub(crate) fn with_idle_peers(mesh: &Mesh, paths: Paths, active: &[PathStatus]) -> PathsReport {
+    let active: BTreeSet<_> =
+        active.iter().filter(|path| path.state != PathState::Idle).map(|path| path.peer).collect();
+    let is_idle = |path: &&Path| !path.up && !active.contains(&path.peer) && mesh.is_alive(path.peer);
+    let idle = paths.paths.iter().filter(is_idle).map(|path| path.peer).collect();
+    PathsReport::new(paths, idle)
+}
+
+/// The peer's address, if probes have validated a path to it without relays.
+pub(crate) fn direct_endpoint(status: &PathStatus) -> Option<SocketAddr> {
+    status.endpoint.filter(|_| status.state == PathState::Established && status.via.is_empty() && status.rtt.is_some())
 }
 
 /// Live peers with which the tunnel cannot complete a handshake.

@@ -201,6 +201,14 @@ impl VxlanPeers {
     }
 
     /// `None` if VXLAN is not allowed with the peer.
+    pub(crate) fn probe_now(&mut self, now: Instant, peer: PeerId) -> bool {
+        self.paths.probe_now(peer, now)
+    }
+
+    pub(crate) fn last_probe(&self, peer: PeerId) -> Option<(Instant, Duration)> {
+        self.paths.last_probe(peer)
+    }
+
     pub(crate) fn status(&self, peer: PeerId) -> Option<VxlanStatus> {
         let mut status = self.paths.standing(peer)?;
         if self.forced.is_sealed(peer) {

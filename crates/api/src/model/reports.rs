@@ -1,8 +1,9 @@
 //! Responses that add keys to released types, whose fields are fixed.
 
+use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{PeerName, Removed, Status};
+use super::{Paths, PeerName, Removed, Status};
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -26,6 +27,28 @@ pub struct StatusReport {
 impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
         Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None }
+    }
+}
+
+/// `GET /v1/paths`
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Paths"))]
+#[non_exhaustive]
+pub struct PathsReport {
+    /// The paths and traffic totals.
+    #[serde(flatten)]
+    pub paths: Paths,
+    /// Live peers whose path is not `up` only because there is no traffic. The first packet opens it.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
+    pub idle: Vec<PeerId>,
+}
+
+impl PathsReport {
+    /// A report of these paths.
+    #[must_use]
+    pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
+        Self { paths, idle }
     }
 }
 

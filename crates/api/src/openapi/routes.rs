@@ -1,7 +1,7 @@
 //! The routes of the control API, with their request and response types.
 
 use super::{Document, schema};
-use crate::{check, dns, event, health, model, policy, service};
+use crate::{check, dns, event, health, model, netcheck, policy, service};
 
 pub(super) fn describe(api: &mut Document) {
     api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
@@ -23,7 +23,13 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/clusters/remove", "Revoke a cluster").body::<model::ClusterName>().returns::<model::RevokedCluster>();
     api.post("/v1/clusters/admit", "Readmit a revoked cluster").body::<model::ClusterName>().returns::<model::Done>();
 
-    api.get("/v1/paths", "List active and candidate data paths").returns::<model::Paths>();
+    api.get("/v1/paths", "List active and candidate data paths").returns::<model::PathsReport>();
+    api.post("/v1/ping", "Probe the data path to a peer once")
+        .body::<netcheck::Ping>()
+        .returns::<netcheck::PingReply>();
+    api.post("/v1/netcheck", "Test UDP reachability, NAT and relays")
+        .body::<model::Done>()
+        .returns::<netcheck::Netcheck>();
     api.post("/v1/seal", "Force encryption to a peer, or stop forcing it")
         .body::<model::ForceEncryption>()
         .returns::<model::Done>();

@@ -4,5 +4,5 @@ pub(crate) mod cipher;
 pub(crate) mod macs;
 pub(crate) mod noise;
 pub(crate) mod pair_secret;
-mod primitives;
+pub(crate) mod primitives;
 pub(crate) mod replay;

@@ -13,6 +13,13 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::header::TAG_LEN;
 
+/// The algorithms for one Noise handshake outside the tunnel. `seed` must be random; it becomes the ephemeral key.
+#[doc(hidden)]
+#[must_use]
+pub fn noise_resolver(seed: Zeroizing<[u8; 32]>) -> snow::resolvers::BoxedCryptoResolver {
+    Box::new(Primitives(seed))
+}
+
 /// A snow resolver. Its only randomness is the given ephemeral key seed.
 pub(crate) struct Primitives(pub(crate) Zeroizing<[u8; 32]>);
 

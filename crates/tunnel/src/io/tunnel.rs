@@ -20,7 +20,8 @@ use meshwork_sys::wake::Wake;
 use meshwork_wire::{Incarnation, PeerId};
 
 use crate::config::{
-    ControlSink, DatapathOptions, Desired, PathChange, PathStatus, RelayStats, TunnelConfig, TunnelError, TunnelPeer,
+    ControlSink, DatapathOptions, Desired, PathChange, PathStatus, ProbeSample, RelayStats, TunnelConfig, TunnelError,
+    TunnelPeer,
 };
 use crate::handover::Handover;
 use crate::io::affinity::FlowAffinity;
@@ -279,6 +280,20 @@ impl Tunnel {
     pub fn ask(&self, peer: PeerId) {
         self.shared.driver.with_machine(|machine, now| machine.handle_use(peer, now));
         self.wake();
+    }
+
+    /// Probes the active path to a peer at once. Returns `false`, and starts a handshake, if there is no session.
+    #[must_use]
+    pub fn probe(&self, peer: PeerId) -> bool {
+        let is_sent = self.shared.driver.with_machine(|machine, now| machine.probe_active_path(peer, now));
+        self.wake();
+        is_sent
+    }
+
+    /// The newest answered probe on the active path to a peer.
+    #[must_use]
+    pub fn probe_sample(&self, peer: PeerId) -> Option<ProbeSample> {
+        self.shared.driver.with_machine(|machine, _| machine.probe_sample(peer))
     }
 
     /// Starts a handshake unless the peer has a session.

@@ -30,7 +30,7 @@ use meshwork_identity::Secrets;
 use meshwork_wire::{Incarnation, PeerId};
 use zeroize::Zeroizing;
 
-use crate::config::{PathChange, PathStatus, TunnelConfig};
+use crate::config::{PathChange, PathStatus, ProbeSample, TunnelConfig};
 use crate::crypto::macs::SecretKeys;
 use crate::lane::Lane;
 use crate::multicast::MulticastTable;
@@ -255,6 +255,10 @@ impl Machine {
     /// The encrypted path to one peer.
     pub(crate) fn path(&self, id: PeerId, now: Instant) -> Option<PathStatus> {
         self.peers.get(&id).map(|state| state.status(self.epoch, now))
+    }
+
+    pub(crate) fn probe_sample(&self, id: PeerId) -> Option<ProbeSample> {
+        self.peers.get(&id)?.probe_sample()
     }
 
     /// Starts monitoring `id`, because of new traffic or an explicit probe request.

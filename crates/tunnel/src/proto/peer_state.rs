@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use meshwork_identity::KeyId;
 use meshwork_wire::Incarnation;
 
-use crate::config::{PathState, PathStatus, TunnelPeer};
+use crate::config::{PathState, PathStatus, ProbeSample, TunnelPeer};
 use crate::crypto::macs::Cookie;
 use crate::crypto::noise::{Initiating, Sequence};
 use crate::crypto::pair_secret::PairSecretId;
@@ -537,6 +537,13 @@ impl PeerState {
             received_packets: traffic.received_packets.load(Relaxed),
             reason: self.reason.clone(),
         }
+    }
+
+    pub(super) fn probe_sample(&self) -> Option<ProbeSample> {
+        let candidate = self.active_candidate()?;
+        let (sent, rtt) = candidate.probes.newest()?;
+        let reflexive_address = self.reflexive_address.filter(|_| candidate.is_direct()).map(|(address, _)| address);
+        Some(ProbeSample { sent, rtt, reflexive_address })
     }
 
     fn shown_endpoint(&self) -> Option<SocketAddr> {

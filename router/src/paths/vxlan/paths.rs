@@ -233,6 +233,19 @@ impl VxlanPaths {
         std::mem::take(&mut self.changed)
     }
 
+    /// Makes a probe of a working path due. Returns whether it will be sent.
+    pub(crate) fn probe_now(&mut self, peer: PeerId, now: Instant) -> bool {
+        let is_ready = |path: &&mut VxlanPath| matches!(path.state, State::Up { .. }) && path.outstanding.is_none();
+        self.paths.get_mut(&peer).filter(is_ready).map(|path| path.due = now).is_some()
+    }
+
+    /// The send time and RTT of the last answered probe of a working path.
+    pub(crate) fn last_probe(&self, peer: PeerId) -> Option<(Instant, Duration)> {
+        let path = self.paths.get(&peer)?;
+        let State::Up { heard, .. } = path.state else { return None };
+        path.rtt.map(|rtt| (heard - rtt, rtt))
+    }
+
     /// The status of a peer's path; `None` if unencrypted traffic is not allowed.
     #[must_use]
     pub fn standing(&self, peer: PeerId) -> Option<VxlanStatus> {

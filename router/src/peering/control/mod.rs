@@ -10,6 +10,7 @@ pub mod dialer;
 mod duplicate;
 mod endpoint;
 mod framing;
+pub(crate) mod inbound_probe;
 mod link;
 mod rate_limit;
 mod redirect;

@@ -17,6 +17,8 @@ use meshwork_tunnel::ControlSink;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
+use super::inbound_probe::InboundProbes;
+
 /// Bounds memory under a flood. Even a mesh of 1,000 nodes queues only a few datagrams at a time.
 const QUEUE_DATAGRAMS: usize = 1024;
 
@@ -31,6 +33,7 @@ const MAX_SEGMENTS: usize = 10;
 pub struct ControlQueue {
     waiting: Mutex<Waiting>,
     dropped: AtomicU64,
+    inbound_probes: InboundProbes,
 }
 
 #[derive(Default)]
@@ -49,6 +52,10 @@ impl ControlQueue {
     /// Datagrams dropped because the queue was full or they were oversized.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
+    }
+
+    pub(crate) const fn inbound_probes(&self) -> &InboundProbes {
+        &self.inbound_probes
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -76,6 +83,9 @@ pub struct QueueSink(pub Arc<ControlQueue>);
 
 impl ControlSink for QueueSink {
     fn datagram(&mut self, bytes: &[u8], from: SocketAddr, to: Option<IpAddr>) {
+        if self.0.inbound_probes.handle_datagram(bytes) {
+            return;
+        }
         if bytes.len() > MAX_DATAGRAM_BYTES {
             self.0.dropped.fetch_add(1, Ordering::Relaxed);
             return;

@@ -8,6 +8,7 @@ use meshwork_identity::{Identity, Secret, Secrets};
 use meshwork_router::node::twin_message_again;
 use meshwork_router::peering::control::decoders::{closed, greeting, some_greeting, some_reasons};
 use meshwork_router::peering::control::{MAX_REDIRECT_ENDPOINTS, Tag};
+use meshwork_router::reencode_rpc_message;
 use meshwork_wire::frame;
 
 use crate::input::{Input, of_kind};
@@ -74,6 +75,7 @@ pub(super) fn control(bytes: &[u8]) {
                 assert_eq!(twin_message_again(&written), Some(written));
             }
         }
+        3 => assert!(reencode_rpc_message(input.0).is_none_or(|written| written.len() <= input.0.len())),
         _ => {
             let code = u32::from(input.byte());
             let (redirect, _) = closed(code, input.0, &IDENTITIES[0], &TAG);
@@ -92,5 +94,7 @@ pub(super) fn control_seeds() -> Vec<Vec<u8>> {
     let signature = IDENTITIES[0].sign(b"life");
     let answer = [&[frame::FORMAT, 1][..], &TAG, &[7, 64], &signature.0].concat();
     let others = [of_kind(0, &some_greeting()), of_kind(1, &question), of_kind(1, &answer)];
-    reasons.chain(others).collect()
+    let rpc =
+        [&[frame::FORMAT, 0, 7, 2, 1, 2][..], &[frame::FORMAT, 2, 7], &[frame::FORMAT, 5, 1, 1, b'm', 2, b'{', b'}']];
+    reasons.chain(others).chain(rpc.map(|message| of_kind(3, message))).collect()
 }

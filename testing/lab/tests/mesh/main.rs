@@ -16,6 +16,7 @@ mod faults;
 mod join_work;
 mod links;
 mod nat;
+mod netcheck;
 mod partition;
 mod random_bytes;
 mod report;

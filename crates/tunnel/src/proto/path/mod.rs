@@ -64,6 +64,17 @@ impl Machine {
         self.maintain_relays(id, now);
     }
 
+    /// Probes the active path at once, or requests a session. Returns whether a probe was sent.
+    pub(crate) fn probe_active_path(&mut self, id: PeerId, now: Instant) -> bool {
+        self.want(id, now);
+        self.handle_use(id, now);
+        let active = self.peers.get(&id).filter(|state| state.current.is_some()).and_then(|state| state.endpoint);
+        let Some(endpoint) = active else { return false };
+        self.send_probe(id, endpoint, 0, now);
+        self.reschedule(id);
+        true
+    }
+
     /// Sends a probe as large as an inner packet of `size`.
     pub(crate) fn send_probe(&mut self, id: PeerId, to: Endpoint, size: usize, now: Instant) {
         let token = u64::from_be_bytes(self.random_bytes());

@@ -185,8 +185,8 @@ pub(crate) struct Probes {
     min_rtt: [Option<Duration>; 2],
     samples: u32,
     jitter: Duration,
-    /// Send time of the newest answered probe.
-    proven: Option<Instant>,
+    /// Send time and RTT of the newest answered probe.
+    newest: Option<(Instant, Duration)>,
     /// The time of the last reply.
     answered: Option<Instant>,
 }
@@ -218,7 +218,7 @@ impl Probes {
         }
         self.samples = self.samples.wrapping_add(1);
         self.min_rtt[0] = Some(self.min_rtt[0].map_or(sample, |min_rtt| min_rtt.min(sample)));
-        self.proven = self.proven.max(Some(open.sent));
+        self.newest = self.newest.max(Some((open.sent, sample)));
         self.answered = Some(now);
         if open.length == 0 {
             self.note_outcome(false);
@@ -253,7 +253,11 @@ impl Probes {
 
     /// Whether a probe sent at or after `since` was answered.
     pub(crate) fn has_answered(&self, since: Instant) -> bool {
-        self.proven.is_some_and(|proven| proven >= since)
+        self.newest.is_some_and(|(sent, _)| sent >= since)
+    }
+
+    pub(crate) const fn newest(&self) -> Option<(Instant, Duration)> {
+        self.newest
     }
 
     pub(crate) const fn rtt(&self) -> Option<Duration> {

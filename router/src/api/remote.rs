@@ -1,0 +1,26 @@
+//! Serves the requests of other nodes ([`crate::rpc`]).
+
+use super::context::Context;
+use super::netcheck;
+use crate::rpc::{Call, Method, Outcome, Refusal};
+
+/// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
+pub(super) async fn serve(context: Context) {
+    let Ok(mut calls) = context.services.node.accept_calls().await else { return };
+    while let Some((call, responder)) = calls.recv().await {
+        let context = context.clone();
+        tokio::spawn(async move {
+            let node = context.services.node.clone();
+            node.respond(responder, dispatch(context, call).await).await
+        });
+    }
+}
+
+async fn dispatch(context: Context, call: Call) -> Outcome {
+    match call.method() {
+        netcheck::Observe::NAME => {
+            call.serve::<netcheck::Observe, _>(|caller, request| netcheck::observe(context, caller, request)).await
+        }
+        _ => Err(Refusal::UnknownMethod),
+    }
+}
