@@ -59,6 +59,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Map { file } => map::map(global, &client, file.as_deref()),
         Command::Ui(arguments) => done(crate::ui::run(global, &client, arguments)),
         Command::Report(arguments) => done(crate::report::run(global, &client, arguments)),
+        Command::Connectivity { command } => crate::connectivity::run(global, &client, command),
         Command::Multicast => show(global, &client, table::multicast),
         Command::Drain => drain::drain(global, &client),
         Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),

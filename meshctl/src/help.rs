@@ -10,7 +10,20 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Setup", &["check", "join", "invite", "leave", "secret"]),
     (
         "Diagnostic",
-        &["status", "peers", "connections", "paths", "ping", "netcheck", "events", "map", "ui", "report", "log"],
+        &[
+            "status",
+            "peers",
+            "connections",
+            "paths",
+            "ping",
+            "netcheck",
+            "connectivity",
+            "events",
+            "map",
+            "ui",
+            "report",
+            "log",
+        ],
     ),
     ("Peer and cluster", &["connect", "forget", "peer", "rmpeer", "drain", "clusters", "cluster"]),
     ("Pod and address", &["ps", "attach", "detach", "expose", "hide", "ipam"]),
@@ -39,7 +52,7 @@ pub(crate) fn template() -> String {
         text += &format!("\n{}\n", heading(&format!("{task} commands")));
         for name in names {
             let about = all.find_subcommand(name).and_then(clap::Command::get_about).cloned().unwrap_or_default();
-            text += &format!("  {literal}{name:<11}{literal:#}  {about}\n");
+            text += &format!("  {literal}{name:<12}{literal:#}  {about}\n");
         }
     }
     let (options, exit_codes) = (heading("Options"), heading("Exit codes"));

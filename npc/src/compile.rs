@@ -6,6 +6,7 @@ pub(crate) use peers::name;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use crate::connectivity::policies_for;
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, PolicyName, Ports, Rule};
@@ -33,7 +34,7 @@ pub fn compile(world: &World, links: &BTreeMap<String, PodName>) -> Ruleset {
     for (link, name) in links {
         let rules = match world.pods.get_key_value(name) {
             Some((name, pod)) => {
-                let policies = selecting.get(name).map_or(&[][..], Vec::as_slice);
+                let policies = &policies_for(name, selecting.get(name).into_iter().flatten().copied());
                 let in_force: Vec<Named<'_>> = policies.iter().copied().filter(|(_, policy)| !policy.staged).collect();
                 let [ingress, egress] = Direction::ALL.map(|direction| compiler.chain_of(pod, &in_force, direction));
                 let [staged_ingress, staged_egress] =

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::compile::matches_port;
+use crate::connectivity::policies_for;
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, Peer, Policy, PolicyName, Ports, Protocol, Rule};
@@ -180,7 +181,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
     let counts = |policy: &Policy| asked.mode == EvaluationMode::Staged || !policy.staged;
     let selecting =
         world.policies.iter().filter(|(_, policy)| counts(policy) && world.selects(&policy.subject, name, pod));
-    let tiers = Tiers::new(selecting, direction);
+    let tiers = Tiers::new(policies_for(name, selecting), direction);
     match asked.first(&tiers.admin, direction) {
         Some(Found { action: Some(Action::Pass), .. }) | None => {}
         Some(found) => return found.into(),

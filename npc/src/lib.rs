@@ -15,6 +15,7 @@
 mod clusters;
 mod compat;
 mod compile;
+mod connectivity;
 mod decide;
 pub mod directory;
 mod explain;

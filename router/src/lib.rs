@@ -17,6 +17,8 @@
 pub mod api;
 mod compat;
 pub mod config;
+#[doc(hidden)]
+pub mod connectivity;
 pub mod daemon;
 pub mod datapath;
 mod dns;

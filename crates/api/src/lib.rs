@@ -7,6 +7,7 @@
 pub mod check;
 pub mod client;
 mod compat;
+pub mod connectivity;
 pub mod dns;
 pub mod event;
 pub mod health;

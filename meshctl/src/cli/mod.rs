@@ -10,6 +10,7 @@ use clap_complete::Shell;
 use meshwork_api::model::DEFAULT_SOCKET;
 use meshwork_npc::names::{self, NameError};
 
+use crate::connectivity::ConnectivityCommand;
 use crate::help::{self, examples};
 use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
@@ -167,6 +168,11 @@ pub(crate) enum Command {
     /// limits the whole collection.
     #[command(after_help = examples(&["report", "report node-1.tar.gz"]))]
     Report(ReportArguments),
+    /// Test the pod network between nodes
+    Connectivity {
+        #[command(subcommand)]
+        command: ConnectivityCommand,
+    },
     /// List multicast groups, subscribers, senders and drops
     Multicast,
     /// Inspect and repair IP address allocation

@@ -93,6 +93,8 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
         // Any node can create the invitation.
         (cli::Command::Invite(_), None) => run_on_one(&invocation),
+        // One node directs the test on all others.
+        (cli::Command::Connectivity { .. }, None) => run_on_one(&invocation),
         (_, None) => run_on_all(&invocation, cli.global.output),
         (_, Some(_)) => run_on_one(&invocation),
     };
@@ -132,7 +134,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("report" | "ui") => Ok(invocation),
+            Some("connectivity" | "report" | "ui") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }

@@ -45,7 +45,7 @@ pub(crate) enum Width {
 }
 
 /// Aligns `rows` under `header`, two spaces apart, and colours the `STATE` or `RESULT` column.
-fn columns<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+pub(crate) fn columns<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     columns_for(Width::Wide, header, &[], rows)
 }
 
@@ -110,7 +110,7 @@ fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 }
 
 /// The JSON spelling of an enum variant.
-fn variant_name(value: &impl serde::Serialize) -> String {
+pub(crate) fn variant_name(value: &impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(variant_name)) => variant_name,
         _ => String::new(),

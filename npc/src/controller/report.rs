@@ -98,7 +98,8 @@ pub(super) fn first_error(state: &State) -> Option<String> {
 
 /// Pods of this node that a policy selects.
 fn pods(state: &State, world: &World, policy: &Policy) -> Vec<String> {
-    let here = state.links.values().filter_map(|link| world.pods.get_key_value(&link.name));
+    let here = state.links.values().filter(|link| !link.name.is_test_endpoint());
+    let here = here.filter_map(|link| world.pods.get_key_value(&link.name));
     here.filter(|(name, pod)| world.selects(&policy.subject, name, pod)).map(|(name, _)| name.to_string()).collect()
 }
 

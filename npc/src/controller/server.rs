@@ -13,6 +13,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures_util::stream::unfold;
 use meshwork_api::client::Client;
+use meshwork_api::connectivity::TestPolicies;
 use meshwork_api::model::{ErrorBody, ErrorDetail, Path, Paths, Status};
 use meshwork_api::policy::{
     MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyList, controller_socket,
@@ -64,6 +65,7 @@ async fn serve(api: UnixListener, metrics: TcpListener, services: Services) -> s
         .route("/v1/policy/explain", get(explain))
         .route("/v1/policy/drops", get(watch_drops))
         .route("/v1/policy/groups", post(evaluate_multicast))
+        .route("/v1/policy/connectivity", get(test_policies))
         .route("/readyz", get(healthy))
         .with_state(services.clone());
     let health = Router::new()
@@ -99,6 +101,14 @@ async fn explain(
     };
     answer.explanation.path = tokio::task::spawn_blocking(move || path(services.daemon, &node?)).await.ok().flatten();
     Ok(Json(answer))
+}
+
+async fn test_policies(Extract(services): Extract<Services>) -> Json<TestPolicies> {
+    let state = services.shared.lock();
+    let mut links = state.ready_links();
+    links.retain(|link| state.links.get(link).is_some_and(|pod| pod.name.is_test_endpoint()));
+    let has_other_policies = !state.sources.world().policies.is_empty();
+    Json(TestPolicies { links: links.into_iter().collect(), has_other_policies })
 }
 
 /// Describes the data path to a node.

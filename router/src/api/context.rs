@@ -3,16 +3,18 @@
 use axum::extract::FromRef;
 
 use super::Services;
+use super::connectivity::ConnectivityTests;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) services: Services,
+    pub(super) connectivity_tests: ConnectivityTests,
 }
 
 impl Context {
     pub(super) fn new(services: Services) -> Self {
-        Self { services }
+        Self { services, connectivity_tests: ConnectivityTests::default() }
     }
 }
 

@@ -58,6 +58,12 @@ impl ApiError {
         Self::new(status, code, message, "")
     }
 
+    /// The cause and the remedy as one sentence.
+    pub(super) fn into_message(self) -> String {
+        let ErrorDetail { message, hint, .. } = self.detail;
+        if hint.is_empty() { message } else { format!("{message}; {hint}") }
+    }
+
     pub(super) fn not_found(code: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, message, hint)
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use meshwork_api::connectivity::TEST_NAMESPACE;
 use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest};
 use meshwork_ipam::{self as ipam, Claim, LeaseError};
 use meshwork_sys::netlink::Netlink;
@@ -30,15 +31,24 @@ const MAX_NAME: usize = meshwork_gossip::limits::MAX_KEY - 8;
 const MAX_POD: usize = meshwork_gossip::limits::MAX_VALUE - 1024;
 
 pub(super) async fn lease(State(services): State<Services>, Body(request): Body<LeaseRequest>) -> Reply<Lease> {
+    // The users' policies do not apply in this namespace.
+    if request.pod.namespace == TEST_NAMESPACE {
+        let message = format!("cannot lease an address: the namespace {TEST_NAMESPACE} is reserved");
+        return Err(ApiError::bad_request(message, "use another namespace"));
+    }
+    create_lease(&services, request).await.map(Json)
+}
+
+pub(super) async fn create_lease(services: &Services, request: LeaseRequest) -> Result<Lease, ApiError> {
     check(&request)?;
     let mtu = request.mtu;
     let lease = match services.allocator.lease(into_ipam(request).await?, LEASE_DEADLINE).await {
         Ok(lease) => lease,
-        Err(error) => return Err(refused(&services, error).await?),
+        Err(error) => return Err(refused(services, error).await?),
     };
     let mut lease = services.node.lease_model(lease).await?;
     lease.mtu = mtu.map_or(lease.mtu, |wished| wished.min(lease.mtu));
-    Ok(Json(lease))
+    Ok(lease)
 }
 
 /// Explains a failed lease, naming the pod and node that hold the address if they are known.

@@ -1,7 +1,7 @@
 //! Serves the requests of other nodes ([`crate::rpc`]).
 
 use super::context::Context;
-use super::netcheck;
+use super::{connectivity, netcheck};
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
 /// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
@@ -20,6 +20,9 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
     match call.method() {
         netcheck::Observe::NAME => {
             call.serve::<netcheck::Observe, _>(|caller, request| netcheck::observe(context, caller, request)).await
+        }
+        connectivity::Step::NAME => {
+            call.serve::<connectivity::Step, _>(|caller, request| connectivity::perform(context, caller, request)).await
         }
         _ => Err(Refusal::UnknownMethod),
     }

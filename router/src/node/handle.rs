@@ -19,7 +19,7 @@ use meshwork_state::ExportedService;
 use meshwork_sys::multicast::MulticastSocket;
 use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, ProbeSample, SeekRelays, Verdicts};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{NameData, NameRecord, PodKey};
+use meshwork_wire::record::{Encryption, NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -192,6 +192,11 @@ impl NodeHandle {
             node.offer(&source, exports).map(|()| node.offered_by(&source));
         fn set_host_export(key: ServiceKey, record: Option<ServiceRecord>)
             -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
+        fn own_id() -> PeerId = node.mesh.me();
+        fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
+        fn allows_vxlan() -> bool = node.mesh.config().encryption != Encryption::Required;
+        fn cluster_domain() -> Option<String> =
+            Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();
 
         fn multicast() -> model::Multicast = node.multicast();

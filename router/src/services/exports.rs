@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use meshwork_api::connectivity::TEST_NAMESPACE;
 use meshwork_gossip::PublishError;
 use meshwork_state::ExportedService;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Services as ServicesStore};
@@ -146,7 +147,8 @@ impl Exports {
             records.entry(key).or_default().push(record);
         }
         let combined = records.into_iter().filter_map(|(key, records)| Some((key.clone(), combined(records)?)));
-        let manual: BTreeSet<_> = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key).collect();
+        let manual = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key);
+        let manual: BTreeSet<_> = manual.filter(|key| key.namespace != TEST_NAMESPACE).collect();
         let (wanted, excess) = fitting(combined.collect(), &manual);
         if excess.keys().any(|key| manual.contains(key)) {
             let wanted = wanted.iter().chain(&excess).map(|(key, record)| published_size(key, record)).sum();
@@ -170,12 +172,14 @@ fn local_addresses(view: &View) -> BTreeSet<IpAddr> {
 }
 
 /// Splits services into those within the quota and the rest. The operator's come first. Those without local endpoints come
-/// last, because only their names would be missing.
+/// late, because only their names would be missing. A connectivity test displaces nothing.
 fn fitting(
     mut wanted: Vec<ExportedService>,
     manual: &BTreeSet<&ServiceKey>,
 ) -> (BTreeMap<ServiceKey, ServiceRecord>, BTreeMap<ServiceKey, ServiceRecord>) {
-    wanted.sort_by_cached_key(|(key, record)| (!manual.contains(key), record.endpoints.is_empty(), key.clone()));
+    wanted.sort_by_cached_key(|(key, record)| {
+        (key.namespace == TEST_NAMESPACE, !manual.contains(key), record.endpoints.is_empty(), key.clone())
+    });
     let mut room = SERVICE_QUOTA;
     wanted.into_iter().partition(|(key, record)| has_room(&mut room, key, record))
 }

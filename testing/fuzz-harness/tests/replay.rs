@@ -66,6 +66,7 @@ targets!(
     packets,
     probes,
     groups,
+    test_packets,
     ring,
     rows,
     database,

@@ -7,6 +7,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
+use meshwork_api::connectivity::TEST_NAMESPACE;
 use meshwork_api::model::Status;
 use meshwork_api::service::{Services, SharedService};
 use meshwork_wire::service::ServiceKey;
@@ -54,7 +55,9 @@ async fn poll(
         return Ok(());
     }
     let asked = meshd.call(|daemon| Ok((daemon.get::<Services>("/v1/services")?, daemon.get::<Status>("/v1/status")?)));
-    let (shared, status) = asked.await.map_err(|error| error.to_string())?;
+    let (mut shared, status) = asked.await.map_err(|error| error.to_string())?;
+    // Not a valid namespace in Kubernetes.
+    shared.services.retain(|service| service.namespace != TEST_NAMESPACE);
     update_conditions(client, cache, &shared).await.map_err(|error| error.to_string())?;
     match importer.map(|running| running.get_or_insert_with(|| Importer::start(client, cache))) {
         Some(importer) => importer.reconcile(&shared, status.uptime_s).await.map_err(|error| error.to_string()),

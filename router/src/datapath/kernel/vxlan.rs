@@ -128,7 +128,7 @@ impl VxlanConfig {
 }
 
 /// Whether a link is one of our VXLAN devices.
-pub(super) fn is_vxlan_link(name: &str) -> bool {
+pub(crate) fn is_vxlan_link(name: &str) -> bool {
     name == VXLAN_NAME || name == VXLAN6_NAME
 }
 

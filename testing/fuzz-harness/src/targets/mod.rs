@@ -2,6 +2,7 @@
 
 mod api;
 mod cni;
+mod connectivity;
 mod firewall;
 mod gossip;
 mod groups;
@@ -63,6 +64,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "packets", run: tunnel::packets, seeds: tunnel::packet_seeds, bound: bound(64, FRAME, 66_000, 1) },
     Target { name: "probes", run: tunnel::probes, seeds: tunnel::probe_seeds, bound: bound(16, 8, 1600, 1) },
     Target { name: "groups", run: groups::run, seeds: groups::seeds, bound: bound(256, FRAME, 8000, 2) },
+    Target { name: "test_packets", run: connectivity::run, seeds: connectivity::seeds, bound: bound(64, 200, 1600, 2) },
     Target { name: "ring", run: ring::run, seeds: ring::seeds, bound: bound(2048, FRAME, 8000, 20) },
     Target { name: "rows", run: rows::run, seeds: rows::seeds, bound: bound(2048, FRAME, 8000, 20) },
     Target { name: "database", run: state::run, seeds: state::seeds, bound: bound(DATABASE_KB, FRAME, 4000, 1000) },

@@ -9,6 +9,7 @@ mod support;
 mod bounded_links;
 mod clusters;
 mod command_line;
+mod connectivity;
 mod control_api;
 mod events;
 mod fabric;

@@ -1,5 +1,6 @@
 //! Kubernetes cluster DNS against a real API server, compared with the kubernetes plugin of CoreDNS.
 
+mod connectivity;
 mod objects;
 mod queries;
 
@@ -50,6 +51,7 @@ fn the_cluster_zone_follows_the_kubernetes_dns_specification() {
     compare(host.namespace());
     endpoint_changes_are_served(host, &api);
     the_cluster_dns_address_is_served_while_it_has_no_endpoints(host, &api);
+    connectivity::the_connectivity_test_checks_cluster_dns_and_a_cluster_ip(host);
 
     api.stop();
     let response = query(host.namespace(), SERVER, "web.shop.svc.cluster.local", "A");

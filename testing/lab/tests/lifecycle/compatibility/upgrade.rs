@@ -105,6 +105,26 @@ fn released_and_current_nodes_share_a_mesh() {
 
 #[test]
 #[ignore = "needs the released binaries: make test-upgrade"]
+fn a_connectivity_test_only_pings_nodes_with_a_released_daemon_or_controller() {
+    let (installations, builder) = Installations::lab("mixedtest", 3);
+    [1, 3].into_iter().for_each(|host| installations.upgrade(host));
+    let lab = builder.up().unwrap();
+    let (host, policies) = (lab.host(3), TempDir::new().unwrap());
+    let line = [released("mesh-npc"), "--socket".into(), host.socket(), "--policies".into(), policies.path().into()];
+    let _controller = host.namespace().spawn(line, &host.directory().join("mesh-npc.log")).unwrap();
+    wait_until("the released controller", || host.meshctl(&["policy"]), |_| true);
+    let table = lab.host(1).meshctl(&["connectivity", "test"]).unwrap();
+    for expected in ["ok      ping    ping", "h2 (outdated): h2 does not support", "h3 (outdated): mesh-npc is too old"]
+    {
+        assert!(table.contains(expected), "{expected} in {table}");
+    }
+    let mut line = lab.host(2).meshctl_line(&["connectivity", "test"]);
+    line.push("--sample=1".into());
+    assert!(lab.host(2).exec(line).unwrap_err().to_string().contains("this node's meshd is too old"));
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
 fn a_released_node_helps_to_confirm_a_rebooted_one_and_to_remove_a_dead_one() {
     let (installations, builder) = Installations::lab("mixedcut", 3);
     let lab = builder.up().unwrap();
