@@ -7,8 +7,9 @@ mod session;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand, value_parser};
 use meshwork_api::client::Client;
 use meshwork_api::model::Peers;
@@ -61,18 +62,21 @@ pub(crate) fn run(global: &Global, client: &Client, command: &ConnectivityComman
     };
     let session = Arc::new(Session::new(client.clone(), test, sample, arguments.max_pairs.into()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let report = runtime.block_on(run_and_clean_up(session))?;
+    let report = runtime.block_on(run_and_clean_up(session, global.explicit_timeout()))?;
     print(global.output, &report, Report::table)?;
     Ok(report.passed)
 }
 
 /// The first signal ends the checks, and a second one the cleanup.
-async fn run_and_clean_up(session: Arc<Session>) -> anyhow::Result<Report> {
+async fn run_and_clean_up(session: Arc<Session>, timeout: Option<Duration>) -> anyhow::Result<Report> {
     let [mut interrupt, mut terminate] = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
     let running = Arc::clone(&session);
     let checks = in_thread(move || running.run())?;
     let report = tokio::select! {
         report = checks => report.ok(),
+        () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+            Some(Err(anyhow!("the connectivity test did not finish in time; raise --timeout, or test fewer nodes")))
+        }
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
     };

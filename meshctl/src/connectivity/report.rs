@@ -136,7 +136,8 @@ impl Report {
             pairs,
             possible_pairs,
         };
-        let passed = pairs > 0 && rows.iter().all(|row| row.result.verdict != Verdict::Failed);
+        let is_tested = rows.iter().any(|row| row.to.is_some() && row.result.verdict != Verdict::Skipped);
+        let passed = is_tested && rows.iter().all(|row| row.result.verdict != Verdict::Failed);
         Self { api: API_VERSION, passed, sample: coverage, nodes, results: rows }
     }
 
@@ -253,7 +254,9 @@ impl Report {
             }
             (None, Some(row)) => format!("Run `meshctl status` on {} to find the cause.", row.from),
             (None, None) if self.passed => return "No check failed.\n".to_owned(),
-            (None, None) => return "Nothing was checked, because no chosen node created endpoints.\n".to_owned(),
+            (None, None) => {
+                return "Nothing was checked: no chosen pair has endpoints and a common secret.\n".to_owned();
+            }
         };
         format!("{} failed. {}\n", count(failed().count(), "check"), sanitize(&advice))
     }

@@ -1,5 +1,7 @@
 //! `POST /v1/netcheck`: tests the underlay with a sample of peers, which take the place of STUN servers.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Json;
@@ -14,6 +16,7 @@ use super::Services;
 use super::context::Context;
 use super::errors::Reply;
 use super::ping::{Transport, microseconds, probe};
+use crate::datapath::kernel::driver::KernelError;
 use crate::node::{NodeGone, NodeHandle};
 use crate::paths::nat;
 use crate::peering::control::inbound_probe::{self, Token};
@@ -56,7 +59,9 @@ pub(super) async fn netcheck(State(Services { node, .. }): State<Services>) -> R
     let mut peers = try_join_all(sample.into_iter().map(|peer| test(&node, peer))).await?;
     peers.sort_by_key(|peer| (peer.rtt_us.is_none(), peer.rtt_us));
 
-    let local = node.local_endpoints().await?;
+    let (port, addresses) = (node.status().await?.listen.port(), node.kernel_addresses().await?);
+    let addresses = addresses.map_err(KernelError::from)?;
+    let local: Vec<_> = addresses.into_iter().map(|address| SocketAddr::new(address, port)).collect();
     let reflexive = nat::tally(&local, peers.iter().filter_map(|peer| peer.sees));
     // Behind a NAT, only the probes from beyond it count.
     let is_translated = |peer: &TestedPeer| peer.sees.is_some_and(|address| !local.contains(&address));
@@ -73,7 +78,7 @@ pub(super) async fn netcheck(State(Services { node, .. }): State<Services>) -> R
         false if peers.is_empty() && failing_targets.is_empty() => Udp::Unknown,
         false => Udp::Blocked,
     };
-    let (port, nat) = (node.status().await?.listen.port(), nat::classify(&reflexive));
+    let nat = nat::classify(&reflexive);
     Ok(Json(Netcheck { api: API_VERSION, port, udp, inbound, nat, reflexive, peers, untested, failing_targets }))
 }
 
@@ -84,7 +89,7 @@ fn sample(mut members: Vec<Peer>, connections: &[Connection]) -> (Vec<PeerName>,
         connections.iter().any(|link| link.peer == Some(peer.id) && link.state == ConnectionState::Established)
     };
     members.sort_by_cached_key(|peer| (peer.state != PeerState::Alive, !is_linked(peer)));
-    let mut clusters = std::collections::BTreeSet::new();
+    let mut clusters = BTreeSet::new();
     let mut ranked: Vec<_> = members.into_iter().map(|peer| (!clusters.insert(peer.cluster.clone()), peer)).collect();
     ranked.sort_by_key(|(is_repeat, peer)| (peer.state != PeerState::Alive, *is_repeat));
     let untested = ranked.len().saturating_sub(MAX_TESTED_PEERS);

@@ -65,7 +65,6 @@ pub(crate) struct Client {
     /// The client's addresses and the properties of its node.
     own: TestServer,
     resolver: Resolver,
-    allows_vxlan: bool,
     ports: Cycle<Range<u16>>,
 }
 
@@ -107,21 +106,15 @@ fn random_payload(length: usize) -> Vec<u8> {
 }
 
 impl Client {
-    pub(crate) fn new(
-        link: Link,
-        participant: Participant,
-        own: TestServer,
-        resolver: Resolver,
-        allows_vxlan: bool,
-    ) -> Self {
+    pub(crate) fn new(link: Link, participant: Participant, own: TestServer, resolver: Resolver) -> Self {
         let mut ports = CLIENT_PORTS.cycle();
         // Avoids the conntrack entries of an earlier test with the same addresses.
         ports.nth(crate::random::number() as usize % CLIENT_PORTS.len());
-        Self { link, participant, own, resolver, allows_vxlan, ports }
+        Self { link, participant, own, resolver, ports }
     }
 
     /// Runs all checks against another endpoint, in at most four rounds.
-    pub(crate) fn check_pair(&mut self, target: &PairTarget) -> io::Result<Vec<CheckResult>> {
+    pub(crate) fn check_pair(&mut self, target: &PairTarget, allows_vxlan: bool) -> io::Result<Vec<CheckResult>> {
         let routes = self.routes(&target.server.addresses);
         if routes.is_empty() {
             return Ok(vec![skipped(Check::PodToPod, "the nodes have no IP family in common")]);
@@ -151,20 +144,20 @@ impl Client {
             let reason = "packets between pods of one node do not leave it";
             results.extend(working.iter().map(|route| route.result(Check::Encryption, Verdict::Skipped, reason)));
         } else {
-            results.extend(self.check_encryption(&working, Request::Echo)?);
+            results.extend(self.check_encryption(&working, Request::Echo, allows_vxlan)?);
         }
         Ok(results)
     }
 
     /// Pings a node without endpoints. One family is enough, because its IPv6 address may be unusable.
-    pub(crate) fn check_node(&mut self, overlay: &[IpAddr]) -> io::Result<Vec<CheckResult>> {
+    pub(crate) fn check_node(&mut self, overlay: &[IpAddr], allows_vxlan: bool) -> io::Result<Vec<CheckResult>> {
         let Some(&route) = self.routes(overlay).first() else {
             return Ok(vec![skipped(Check::PodToNode, "the node has no overlay address in a common IP family")]);
         };
         let ping = route.exchange(ECHO_PORT, Request::Ping(random_payload(MARKER_LEN)));
         let mut results = self.run_planned(vec![(Check::PodToNode, route, ping)])?;
         if results.iter().all(|result| result.verdict == Verdict::Passed) {
-            results.extend(self.check_encryption(&[route], Request::Ping)?);
+            results.extend(self.check_encryption(&[route], Request::Ping, allows_vxlan)?);
         } else {
             results.push(route.result(Check::Encryption, Verdict::Skipped, "pod-to-node failed"));
         }
@@ -274,7 +267,12 @@ impl Client {
         Ok(results)
     }
 
-    fn check_encryption(&mut self, routes: &[Route], request: fn(Vec<u8>) -> Request) -> io::Result<Vec<CheckResult>> {
+    fn check_encryption(
+        &mut self,
+        routes: &[Route],
+        request: fn(Vec<u8>) -> Request,
+        allows_vxlan: bool,
+    ) -> io::Result<Vec<CheckResult>> {
         if routes.is_empty() {
             return Ok(Vec::new());
         }
@@ -285,7 +283,7 @@ impl Client {
         let mut capture = Capture::start(markers.clone())?;
         self.run_and_listen(&mut exchanges, Some(&mut capture))?;
         let results = routes.iter().zip(&markers).zip(&exchanges).map(|((route, marker), exchange)| {
-            match (capture.verdict(marker, self.allows_vxlan), exchange.outcome()) {
+            match (capture.verdict(marker, allows_vxlan), exchange.outcome()) {
                 ((verdict, _), Err(lost)) if verdict != Verdict::Failed => route.outcome(Check::Encryption, Err(lost)),
                 ((verdict, detail), _) => route.result(Check::Encryption, verdict, detail),
             }

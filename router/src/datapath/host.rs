@@ -29,11 +29,6 @@ impl Host {
         self.listen
     }
 
-    /// Every address and port at which the tunnel's socket receives.
-    pub(crate) fn local_endpoints(&self) -> Vec<SocketAddr> {
-        self.addresses().iter().map(|address| SocketAddr::new(*address, self.listen().port())).collect()
-    }
-
     pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
         self.underlay.endpoints(self.listen)
     }

@@ -19,7 +19,7 @@ use meshwork_state::ExportedService;
 use meshwork_sys::multicast::MulticastSocket;
 use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, ProbeSample, SeekRelays, Verdicts};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{Encryption, NameData, NameRecord, PodKey};
+use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -161,7 +161,8 @@ impl NodeHandle {
         fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.vxlan.last_probe(peer);
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
-        fn local_endpoints() -> Vec<SocketAddr> = node.host.local_endpoints();
+        fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
+            node.io.netlink.all_addresses().map(|all| all.iter().map(|(_, address)| address.net.addr()).collect());
         fn relay_limit() -> u32 = node.mesh.config().relay_limit;
         fn inbound_probes() -> InboundProbes = node.io.control_queue.inbound_probes().clone();
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
@@ -194,7 +195,7 @@ impl NodeHandle {
             -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
-        fn allows_vxlan() -> bool = node.mesh.config().encryption != Encryption::Required;
+        fn allows_vxlan(peer: PeerId) -> bool = node.vxlan.is_allowed(peer);
         fn cluster_domain() -> Option<String> =
             Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();

@@ -254,7 +254,7 @@ impl Node {
     }
 
     pub(super) fn paths_report(&self) -> model::PathsReport {
-        paths::report::with_idle_peers(&self.mesh, self.paths(), &self.io.tunnel.active_paths())
+        paths::report::with_idle_peers(&self.mesh, self.paths(), self.io.tunnel.idle_peers())
     }
 
     pub(super) fn path(&self, peer: PeerId) -> Option<model::Path> {

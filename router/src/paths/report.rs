@@ -9,6 +9,7 @@ use meshwork_api::model::{
 };
 use meshwork_gossip::MemberState;
 use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, RelayStats};
+use meshwork_wire::PeerId;
 
 use super::vxlan::mac_of;
 use super::vxlan_peers::VxlanPeers;
@@ -34,12 +35,10 @@ pub(crate) fn paths(
     }
 }
 
-/// `active` are the tunnel's paths that have a session or a handshake.
-pub(crate) fn with_idle_peers(mesh: &Mesh, paths: Paths, active: &[PathStatus]) -> PathsReport {
-    let active: BTreeSet<_> =
-        active.iter().filter(|path| path.state != PathState::Idle).map(|path| path.peer).collect();
-    let is_idle = |path: &&Path| !path.up && !active.contains(&path.peer) && mesh.is_alive(path.peer);
-    let idle = paths.paths.iter().filter(is_idle).map(|path| path.peer).collect();
+/// `idle` are the peers that the tunnel does not need a session with.
+pub(crate) fn with_idle_peers(mesh: &Mesh, paths: Paths, mut idle: Vec<PeerId>) -> PathsReport {
+    let on_vxlan: BTreeSet<_> = paths.paths.iter().filter(|path| path.up).map(|path| path.peer).collect();
+    idle.retain(|peer| mesh.is_alive(*peer) && !on_vxlan.contains(peer));
     PathsReport::new(paths, idle)
 }
 

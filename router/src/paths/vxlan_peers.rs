@@ -200,7 +200,6 @@ impl VxlanPeers {
         current.or_else(|| self.inherited.get(&mac_of(peer)).map(|path| path.remote))
     }
 
-    /// `None` if VXLAN is not allowed with the peer.
     pub(crate) fn probe_now(&mut self, now: Instant, peer: PeerId) -> bool {
         self.paths.probe_now(peer, now)
     }
@@ -209,6 +208,12 @@ impl VxlanPeers {
         self.paths.last_probe(peer)
     }
 
+    /// Whether both nodes' settings allow VXLAN, and the operator has not forced encryption.
+    pub(crate) fn is_allowed(&self, peer: PeerId) -> bool {
+        self.paths.standing(peer).is_some() && !self.forced.is_sealed(peer)
+    }
+
+    /// `None` if VXLAN is not allowed with the peer.
     pub(crate) fn status(&self, peer: PeerId) -> Option<VxlanStatus> {
         let mut status = self.paths.standing(peer)?;
         if self.forced.is_sealed(peer) {

@@ -41,8 +41,8 @@ impl CallerLimits {
         is_admitted
     }
 
-    /// Starts a call. Returns `false` if it may be a replay.
-    pub(super) fn begin(&mut self, sequence: Sequence) -> bool {
+    /// Records a request. Returns `false` if it may be a replay.
+    pub(super) fn is_new(&mut self, sequence: Sequence) -> bool {
         let is_too_old = self.seen.len() >= REORDERING && self.seen.first().is_some_and(|oldest| sequence < *oldest);
         if is_too_old || !self.seen.insert(sequence) {
             return false;
@@ -50,8 +50,11 @@ impl CallerLimits {
         if self.seen.len() > REORDERING {
             self.seen.pop_first();
         }
-        self.running += 1;
         true
+    }
+
+    pub(super) const fn begin(&mut self) {
+        self.running += 1;
     }
 
     pub(super) fn end(&mut self, response_bytes: usize) {

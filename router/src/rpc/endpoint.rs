@@ -10,7 +10,7 @@ use meshwork_wire::{PeerId, frame};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::callers::CallerLimits;
-use super::message::{Exchange, Message, Role, RpcNonces, SequencedRequest};
+use super::message::{Exchange, Message, Role, RpcNonces, Sequence};
 use super::{Call, Caller, Outcome, PendingCall, RPC_TOPIC, Refusal, Request, RpcError};
 use crate::membership::{OwnedStore, StoreWriter};
 
@@ -86,12 +86,12 @@ impl Rpc {
             return Err(RpcError::RateLimited { peer: name() });
         }
         self.sent += 1;
-        let plaintext: SequencedRequest = ((mesh.gossip().incarnation(), self.sent), request);
+        let sequence = (mesh.gossip().incarnation(), self.sent);
         let mut exchange =
             Exchange::new(Role::Caller, &self.identity, &record.noise_key, nonce).ok_or_else(unreachable)?;
-        let (id, noise) = (crate::random::number(), exchange.encrypt(&plaintext).ok_or_else(unreachable)?);
+        let (id, noise) = (crate::random::number(), exchange.encrypt(&request).ok_or_else(unreachable)?);
         self.pending.insert((peer, id), (exchange, reply));
-        send(now, mesh, peer, &Message::Request { id, noise });
+        send(now, mesh, peer, &Message::Request { id, sequence, noise });
         Ok(call)
     }
 
@@ -107,7 +107,7 @@ impl Rpc {
         };
         match message {
             _ if mesh.trust().excludes(from) => {}
-            Message::Request { id, noise } => self.handle_request(now, mesh, from, id, &noise),
+            Message::Request { id, sequence, noise } => self.handle_request(now, mesh, from, (id, sequence), &noise),
             Message::Response { id, noise } => {
                 if let Some((mut exchange, reply)) = self.pending.remove(&(from, id)) {
                     let invalid = || Err(Refusal::Failed("its response could not be decrypted".to_owned()));
@@ -122,18 +122,28 @@ impl Rpc {
         }
     }
 
-    fn handle_request(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, peer: PeerId, id: u64, noise: &[u8]) {
+    fn handle_request(
+        &mut self,
+        now: Instant,
+        mesh: &mut StoreWriter<'_, Self>,
+        peer: PeerId,
+        (id, sequence): (u64, Sequence),
+        noise: &[u8],
+    ) {
         let Some(key) = mesh.record(peer).map(|record| record.noise_key) else { return };
         let permit = self.reserve();
         let limits = self.callers.entry(peer).or_insert_with(|| CallerLimits::new(now));
+        if !limits.is_new(sequence) {
+            return tracing::debug!(peer = mesh.label(peer), "ignored a replayed request");
+        }
         let Some(permit) = permit.filter(|_| limits.admit(now)) else {
             return send(now, mesh, peer, &Message::RateLimited { id });
         };
         let Some(mut exchange) = Exchange::new(Role::Responder, &self.identity, &key, self.nonce) else { return };
-        let decrypted = exchange.decrypt::<SequencedRequest>(noise);
-        let Some((_, request)) = decrypted.filter(|(sequence, _)| limits.begin(*sequence)) else {
-            return tracing::debug!(peer = mesh.label(peer), "ignored a replayed or undecryptable request");
+        let Some(request) = exchange.decrypt(noise) else {
+            return tracing::debug!(peer = mesh.label(peer), "ignored a request for an earlier process");
         };
+        limits.begin();
         let call = Call { caller: Caller { peer, is_trusted: mesh.is_trusted(peer) }, request };
         self.start(call, Destination::Remote { peer, id, exchange }, permit);
     }

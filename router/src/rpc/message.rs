@@ -27,8 +27,10 @@ impl Store for RpcNonces {
 /// `id` is random and pairs a response with its request.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
+    /// Gossip authenticates `sequence`, so that a replay is dropped before it counts against its source's rate limit.
     Request {
         id: u64,
+        sequence: Sequence,
         noise: Vec<u8>,
     },
     Response {
@@ -44,14 +46,11 @@ pub(super) enum Message {
 /// Increases with each request of a node.
 pub(super) type Sequence = (Incarnation, u64);
 
-/// The plaintext of a request.
-pub(super) type SequencedRequest = (Sequence, Request);
-
 /// Decodes and encodes a message, for fuzzing.
 #[must_use]
 pub fn reencode(bytes: &[u8]) -> Option<Vec<u8>> {
     let message = || frame::decode::<Message>(bytes, MAX_PAYLOAD).map(|message| frame::encode(&message));
-    let request = |_| frame::decode::<SequencedRequest>(bytes, MAX_PAYLOAD).map(|request| frame::encode(&request));
+    let request = |_| frame::decode::<Request>(bytes, MAX_PAYLOAD).map(|request| frame::encode(&request));
     let outcome = |_| frame::decode::<super::Outcome>(bytes, MAX_PAYLOAD).map(|outcome| frame::encode(&outcome));
     message().or_else(request).or_else(outcome).ok()
 }

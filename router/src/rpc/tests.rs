@@ -98,8 +98,8 @@ fn received(now: Instant, mesh: &mut Mesh, from: PeerId, frames: Vec<Vec<u8>>) -
 #[tokio::test]
 async fn a_relay_can_neither_read_nor_replay_nor_alter_a_call() {
     let (mut pair, text) = (Pair::new(&[], None), "confidential".to_owned());
+    let (_, mut altered) = pair.send::<Echo<true>>(&text);
     let (call, request) = pair.send::<Echo<true>>(&text);
-    let mut altered = request.clone();
     *altered.last_mut().unwrap() ^= 1;
     assert!(!pair.serve::<Echo<true>>(&altered));
     assert!(pair.serve::<Echo<true>>(&request));
@@ -107,7 +107,8 @@ async fn a_relay_can_neither_read_nor_replay_nor_alter_a_call() {
         assert!(message.len() > text.len() && !String::from_utf8_lossy(message).contains(&text));
     }
     assert_eq!(call.response::<Echo<true>>(TIMEOUT).await, Ok(text));
-    assert!(!pair.serve::<Echo<true>>(&request), "a replay");
+    (0..2 * BURST as u32).for_each(|_| assert!(!pair.serve::<Echo<true>>(&request), "a replay"));
+    assert!(pair.echo::<true>("next").await.is_ok(), "replays must not use up the caller's rate limit");
 
     pair.server = Rpc::new(pair.net.now, &mut pair.net.mesh.writer(), identity(1));
     pair.calls = pair.server.accept();
@@ -162,9 +163,12 @@ fn older_and_dead_peers_fail_at_once() {
 fn reordered_requests_run_once_and_concurrency_is_bounded() {
     let (now, sequence) = (Instant::now(), |number| (meshwork_wire::Incarnation(1), number));
     let mut limits = CallerLimits::new(now);
-    assert!(limits.begin(sequence(2)) && limits.begin(sequence(1)) && !limits.begin(sequence(1)));
-    (3..=MAX_CONCURRENT as u64).for_each(|number| assert!(limits.admit(now) && limits.begin(sequence(number))));
-    assert!(!limits.begin(sequence(1)) && !limits.admit(now));
+    assert!(limits.is_new(sequence(2)) && limits.is_new(sequence(1)) && !limits.is_new(sequence(1)));
+    for number in 0..MAX_CONCURRENT as u64 {
+        assert!(limits.is_new(sequence(3 + number)) && limits.admit(now));
+        limits.begin();
+    }
+    assert!(!limits.is_new(sequence(1)) && !limits.admit(now));
     limits.end(0);
     assert!(limits.admit(now));
 }

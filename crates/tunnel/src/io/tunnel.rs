@@ -270,6 +270,12 @@ impl Tunnel {
         self.shared.driver.with_machine(|machine, now| machine.active_paths(now))
     }
 
+    /// Peers that have no session only because there is no traffic. After a failed handshake, a peer is not among them.
+    #[must_use]
+    pub fn idle_peers(&self) -> Vec<PeerId> {
+        self.shared.driver.with_machine(|machine, _| machine.idle_peers().collect())
+    }
+
     /// The encrypted path to one peer.
     #[must_use]
     pub fn path(&self, peer: PeerId) -> Option<PathStatus> {

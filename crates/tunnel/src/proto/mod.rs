@@ -199,6 +199,12 @@ impl Machine {
     }
 
     /// The peers with a session or a handshake, in ID order. In a large mesh most have neither.
+    /// Peers without a session for which no handshake is running, and the last one did not fail.
+    pub(crate) fn idle_peers(&self) -> impl Iterator<Item = PeerId> {
+        let is_idle = |state: &&PeerState| state.current.is_none() && state.attempt.is_none() && state.failures == 0;
+        self.peers.values().filter(is_idle).map(|state| state.peer.id)
+    }
+
     fn active_peers(&self) -> impl Iterator<Item = &PeerState> {
         let ids = self.sessions.values().map(|session| session.peer.id).chain(self.attempts.values().copied());
         ids.collect::<BTreeSet<_>>().into_iter().filter_map(|id| self.peers.get(&id))

@@ -65,9 +65,8 @@ impl Endpoints {
         let key = ServiceKey { namespace: TEST_NAMESPACE.to_owned(), name: participant.server() };
         let exported = services.node.set_host_export(key, Some(record)).await?;
         exported.map_err(|error| StepError::Attach(error.to_string()))?;
-        let allows_vxlan = services.node.allows_vxlan().await?;
         Ok(Self {
-            client: Arc::new(Mutex::new(Client::new(client_link, participant, own, client.resolver, allows_vxlan))),
+            client: Arc::new(Mutex::new(Client::new(client_link, participant, own, client.resolver))),
             _server_thread: ServerThread::start(server_link, participant, server.addresses.clone())?,
             server,
             has_other_policies: policies.is_some_and(|policies| policies.has_other_policies),

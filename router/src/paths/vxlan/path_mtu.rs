@@ -33,11 +33,15 @@ impl PathMtu {
         if self.lost > 0 && !self.small_probe_passed {
             return 0;
         }
-        if self.lost == 0 && self.raise_at.is_some_and(|at| at <= now) {
+        if self.is_raise_due(now) {
             self.raise_at = Some(now + RAISE_AFTER);
             return self.above();
         }
         self.current
+    }
+
+    pub(super) fn is_raise_due(&self, now: Instant) -> bool {
+        self.lost == 0 && self.raise_at.is_some_and(|at| at <= now)
     }
 
     /// Handles a reply to a probe of `size`. Returns whether the MTU rose.

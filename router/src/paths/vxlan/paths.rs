@@ -236,7 +236,10 @@ impl VxlanPaths {
     /// Makes a probe of a working path due. Returns whether it will be sent.
     pub(crate) fn probe_now(&mut self, peer: PeerId, now: Instant) -> bool {
         let is_ready = |path: &&mut VxlanPath| matches!(path.state, State::Up { .. }) && path.outstanding.is_none();
-        self.paths.get_mut(&peer).filter(is_ready).map(|path| path.due = now).is_some()
+        let Some(path) = self.paths.get_mut(&peer).filter(is_ready) else { return false };
+        path.due = now;
+        // An attempt to raise the MTU goes first, and may well be lost.
+        !path.path_mtu.is_raise_due(now)
     }
 
     /// The send time and RTT of the last answered probe of a working path.

@@ -95,6 +95,6 @@ pub(super) fn control_seeds() -> Vec<Vec<u8>> {
     let answer = [&[frame::FORMAT, 1][..], &TAG, &[7, 64], &signature.0].concat();
     let others = [of_kind(0, &some_greeting()), of_kind(1, &question), of_kind(1, &answer)];
     let rpc =
-        [&[frame::FORMAT, 0, 7, 2, 1, 2][..], &[frame::FORMAT, 2, 7], &[frame::FORMAT, 5, 1, 1, b'm', 2, b'{', b'}']];
+        [&[frame::FORMAT, 0, 7, 1, 1, 2, 1, 2][..], &[frame::FORMAT, 2, 7], &[frame::FORMAT, 1, b'm', 2, b'{', b'}']];
     reasons.chain(others).chain(rpc.map(|message| of_kind(3, message))).collect()
 }

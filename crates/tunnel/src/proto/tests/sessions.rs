@@ -341,6 +341,21 @@ fn idle_session_is_silent_and_expires() {
 }
 
 #[test]
+fn a_peer_whose_handshake_failed_is_not_reported_as_idle() {
+    let mut pair = Pair::introduced(14, Faults { loss: 100, ..Faults::default() });
+    let idle = |pair: &Pair| pair.nodes[0].machine.idle_peers().count();
+    assert_eq!(idle(&pair), 1);
+    let (peer, now) = (pair.peer_id(1), pair.now);
+    pair.nodes[0].machine.want(peer, now);
+    pair.run(Duration::from_secs(60));
+    assert_eq!((pair.state(0), idle(&pair)), (PathState::Idle, 0));
+    pair.faults.loss = 0;
+    pair.establish();
+    pair.run(Duration::from_secs(210));
+    assert_eq!(idle(&pair), 1, "the session expired for lack of traffic");
+}
+
+#[test]
 fn eager_peer_connects_and_detects_outage() {
     let mut pair = Pair::new(15, Faults::default());
     pair.introduce(1, false);

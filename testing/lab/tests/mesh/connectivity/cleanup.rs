@@ -7,7 +7,7 @@ use meshwork_lab::{Lab, Running};
 use meshwork_sys::process::{Signal, signal};
 use tempfile::TempDir;
 
-use super::{assert_nothing_left, endpoints, links, mesh, start_held, step};
+use super::{assert_nothing_left, endpoints, links, mesh, start, start_held, step};
 use crate::support::wait_until;
 
 fn wait_for_services(lab: &Lab, count: usize) {
@@ -25,6 +25,11 @@ pub(super) fn a_signal_removes_everything(lab: &Lab, controller: &Running) {
         assert_nothing_left(lab);
         signal(controller.id(), Signal::Continue).unwrap();
     }
+    signal(controller.id(), Signal::Stop).unwrap();
+    let output = start(lab.host(1), &["--timeout", "2"]).wait_with_output().unwrap();
+    assert!(output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("raise --timeout"));
+    assert_nothing_left(lab);
+    signal(controller.id(), Signal::Continue).unwrap();
 }
 
 pub(super) fn endpoints_are_bounded_and_belong_to_their_creator(lab: &Lab) {
