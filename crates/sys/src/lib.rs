@@ -6,6 +6,7 @@
 //! - [`udp`]: UDP sockets with GSO and GRO
 //! - [`nft`]: nftables through the `nft` binary
 //! - [`packet`]: raw Ethernet frames and packet capture
+//! - [`inject`]: sending a packet as a pod or as the host
 //! - [`multicast`]: multicast capture and injection
 //! - [`handover`]: passing file descriptors to another process
 //! - [`wake`]: interruptible waits
@@ -23,6 +24,7 @@ mod compat;
 mod error;
 pub mod handover;
 pub mod heap;
+pub mod inject;
 pub mod multicast;
 pub mod netlink;
 pub mod netns;

@@ -4,7 +4,9 @@ use netlink_packet_route::RouteNetlinkMessage;
 
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
-use super::{address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, watch};
+use super::{
+    address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace, watch,
+};
 
 /// Parses a datagram as every reply type and counts the values.
 #[must_use]
@@ -43,4 +45,10 @@ pub fn counters(datagram: &[u8]) -> usize {
 #[must_use]
 pub fn packets(datagram: &[u8]) -> usize {
     connections::read(datagram).count() + log::read(datagram).count()
+}
+
+/// Parses a datagram as nftables trace events of the table `own`.
+#[must_use]
+pub fn trace_events(datagram: &[u8], own: &str) -> Vec<super::TraceEvent> {
+    trace::read(datagram, own).collect()
 }

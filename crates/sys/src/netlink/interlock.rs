@@ -11,19 +11,19 @@ use super::netfilter::{NetfilterSocket, Subsystem, attribute, nested, request, s
 use crate::Result;
 
 /// Attribute numbers (`NFTA_*`), which `libc` does not define.
-mod nfta {
-    pub(super) const CHAIN_NAME: u16 = 3;
-    pub(super) const CHAIN_HOOK: u16 = 4;
-    pub(super) const HOOK_NUMBER: u16 = 1;
-    pub(super) const HOOK_PRIORITY: u16 = 2;
-    pub(super) const RULE_CHAIN: u16 = 2;
-    pub(super) const RULE_EXPRESSIONS: u16 = 4;
-    pub(super) const LIST_ELEMENT: u16 = 1;
-    pub(super) const EXPRESSION_NAME: u16 = 1;
-    pub(super) const EXPRESSION_DATA: u16 = 2;
-    pub(super) const DATA_VALUE: u16 = 1;
-    pub(super) const DATA_VERDICT: u16 = 2;
-    pub(super) const VERDICT_CODE: u16 = 1;
+pub(super) mod nfta {
+    pub(in crate::netlink) const CHAIN_NAME: u16 = 3;
+    pub(in crate::netlink) const CHAIN_HOOK: u16 = 4;
+    pub(in crate::netlink) const HOOK_NUMBER: u16 = 1;
+    pub(in crate::netlink) const HOOK_PRIORITY: u16 = 2;
+    pub(in crate::netlink) const RULE_CHAIN: u16 = 2;
+    pub(in crate::netlink) const RULE_EXPRESSIONS: u16 = 4;
+    pub(in crate::netlink) const LIST_ELEMENT: u16 = 1;
+    pub(in crate::netlink) const EXPRESSION_NAME: u16 = 1;
+    pub(in crate::netlink) const EXPRESSION_DATA: u16 = 2;
+    pub(in crate::netlink) const DATA_VALUE: u16 = 1;
+    pub(in crate::netlink) const DATA_VERDICT: u16 = 2;
+    pub(in crate::netlink) const VERDICT_CODE: u16 = 1;
 }
 
 /// Every received packet ends in one of these hooks. The forward hook would miss the packets that IPVS forwards.
@@ -117,15 +117,15 @@ impl Interlock {
 }
 
 /// An argument of an expression. The kernel numbers each expression's attributes from 1, in this order.
-enum Argument<'a> {
+pub(super) enum Argument<'a> {
     Number(i32),
     Value(&'a [u8]),
     Verdict(i32),
 }
 
-const REGISTER: Argument<'_> = Argument::Number(libc::NFT_REG_1);
+pub(super) const REGISTER: Argument<'_> = Argument::Number(libc::NFT_REG_1);
 
-fn expression(name: &str, arguments: &[Argument<'_>]) -> Vec<u8> {
+pub(super) fn expression(name: &str, arguments: &[Argument<'_>]) -> Vec<u8> {
     let encode = |(kind, argument): (u16, &Argument<'_>)| match *argument {
         Argument::Number(value) => number(kind, value),
         Argument::Value(bytes) => nested(kind, &attribute(nfta::DATA_VALUE, bytes)),
@@ -135,15 +135,15 @@ fn expression(name: &str, arguments: &[Argument<'_>]) -> Vec<u8> {
     nested(nfta::LIST_ELEMENT, &[string(nfta::EXPRESSION_NAME, name), nested(nfta::EXPRESSION_DATA, &data)].concat())
 }
 
-fn number(kind: u16, value: i32) -> Vec<u8> {
+pub(super) fn number(kind: u16, value: i32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
 }
 
-fn load(source: &str, key: i32) -> Vec<u8> {
+pub(super) fn load(source: &str, key: i32) -> Vec<u8> {
     expression(source, &[REGISTER, Argument::Number(key)])
 }
 
-fn compare(operator: i32, value: &[u8]) -> Vec<u8> {
+pub(super) fn compare(operator: i32, value: &[u8]) -> Vec<u8> {
     expression("cmp", &[REGISTER, Argument::Number(operator), Argument::Value(value)])
 }
 

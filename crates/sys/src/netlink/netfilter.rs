@@ -139,6 +139,11 @@ impl<'a> Message<'a> {
         self.kind == DONE
     }
 
+    /// The address family in the `struct nfgenmsg`.
+    pub(super) fn family(&self) -> Option<u8> {
+        self.bytes.get(MESSAGE_HEADER).copied()
+    }
+
     /// The bytes after the headers.
     pub(super) fn attributes(&self) -> &'a [u8] {
         self.bytes.get(MESSAGE_HEADER + FAMILY_HEADER..).unwrap_or_default()
