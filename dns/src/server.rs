@@ -152,6 +152,12 @@ impl Dns {
         &self.config.domain
     }
 
+    /// The domain of the cluster zone, on Kubernetes.
+    #[must_use]
+    pub fn cluster_domain(&self) -> Option<&WireName> {
+        self.config.cluster.as_ref().map(|cluster| &cluster.domain)
+    }
+
     /// Allows queries from `host`, pods and the configured clients. The listen addresses are included, because local queries
     /// use them as their source.
     pub fn allow(&self, host: &[IpAddr]) {

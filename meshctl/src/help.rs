@@ -18,6 +18,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "ping",
             "netcheck",
             "connectivity",
+            "trace",
             "events",
             "map",
             "ui",

@@ -31,6 +31,7 @@ mod service;
 mod style;
 mod subprocess;
 mod table;
+mod trace;
 mod ui;
 mod units;
 

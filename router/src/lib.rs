@@ -11,7 +11,7 @@
 //! - `rpc`: encrypted requests between nodes
 //! - [`observe`]: events and health
 //!
-//! [`api`], [`tasks`], `health` and [`takeover`] are clients of the event loop. Dependencies between modules point one
+//! [`api`], [`tasks`], `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules point one
 //! way, which `tests/architecture.rs` checks.
 
 pub mod api;
@@ -45,9 +45,12 @@ pub mod tasks;
 mod testing;
 mod throttle;
 mod timers;
+mod trace;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]
 pub use rpc::message::reencode as reencode_rpc_message;
+#[doc(hidden)]
+pub use trace::replay_trace_events;

@@ -21,3 +21,4 @@ pub mod policy;
 pub mod service;
 #[cfg(feature = "listen")]
 pub mod socket;
+pub mod trace;

@@ -56,6 +56,11 @@ impl Global {
         self.timeout.map(|seconds| Duration::from_secs(seconds.into()))
     }
 
+    /// The timeout in seconds of a subcommand with its own default.
+    pub(crate) fn timeout_or(&self, default: u32) -> u32 {
+        self.timeout.unwrap_or(default)
+    }
+
     /// The timeout of a subcommand that waits for a condition.
     pub(crate) fn wait_timeout(&self) -> Duration {
         Duration::from_secs(self.timeout.unwrap_or(60).into())
@@ -133,6 +138,12 @@ pub(crate) enum Command {
     ///
     /// Exits with 1 if no peer can be reached directly.
     Netcheck,
+    /// Send a packet from a pod or node, and show the step that drops it
+    ///
+    /// Reports DNS, Service translation, policies, firewalls, route, path, delivery and reply on both nodes. Runs on any
+    /// node. --timeout defaults to 9 s and is at most 60 s. Exits with 1 unless the destination is reachable.
+    #[command(after_help = examples(&["trace shop/web shop/db:5432", "trace node-1 192.0.2.53:53 --udp"]))]
+    Trace(crate::trace::TraceArguments),
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.

@@ -91,10 +91,10 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         (cli::Command::Report(arguments), _) => report::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
-        // Any node can create the invitation.
-        (cli::Command::Invite(_), None) => run_on_one(&invocation),
         // One node directs the test on all others.
         (cli::Command::Connectivity { .. }, None) => run_on_one(&invocation),
+        // Any node can create the invitation or run the trace.
+        (cli::Command::Invite(_) | cli::Command::Trace(_), None) => run_on_one(&invocation),
         (_, None) => run_on_all(&invocation, cli.global.output),
         (_, Some(_)) => run_on_one(&invocation),
     };
@@ -134,7 +134,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("connectivity" | "report" | "ui") => Ok(invocation),
+            Some("connectivity" | "report" | "trace" | "ui") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }
@@ -274,7 +274,7 @@ mod tests {
         assert!(read("status peers").is_ok() && read("ps").is_ok() && read("drain --help").is_ok());
         assert!(read("ipam -o json").is_ok() && read("dns lookup web").is_ok());
         assert!(read("report").is_ok() && read("report out.tar.gz").is_ok() && read("ui").is_ok());
-        assert!(read("invite --address east.example").is_ok());
+        assert!(read("invite --address east.example").is_ok() && read("trace web db:80").is_ok());
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }

@@ -14,6 +14,7 @@ mod peers;
 mod policy;
 mod services;
 mod status;
+mod trace;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -31,6 +32,7 @@ pub(crate) use peers::{peers, removed};
 pub(crate) use policy::policies;
 pub(crate) use services::services;
 pub(crate) use status::status;
+pub(crate) use trace::trace;
 
 use crate::style;
 use crate::units::sanitize;

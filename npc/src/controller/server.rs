@@ -19,9 +19,10 @@ use meshwork_api::policy::{
     MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyList, controller_socket,
 };
 use meshwork_api::socket;
+use meshwork_api::trace::{PacketQuery, PacketVerdicts, PolicyVerdict};
 use meshwork_npc::packet::protocol;
 use meshwork_npc::policy::Direction;
-use meshwork_npc::{Answer, Connection, EvaluationMode, PolicyQuery, PolicyQueryError};
+use meshwork_npc::{Answer, Connection, EvaluationMode, PolicyQuery, PolicyQueryError, decide};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -63,6 +64,7 @@ async fn serve(api: UnixListener, metrics: TcpListener, services: Services) -> s
     let questions = Router::new()
         .route("/v1/policy", get(list))
         .route("/v1/policy/explain", get(explain))
+        .route("/v1/policy/packet", get(explain_packet))
         .route("/v1/policy/drops", get(watch_drops))
         .route("/v1/policy/groups", post(evaluate_multicast))
         .route("/v1/policy/connectivity", get(test_policies))
@@ -109,6 +111,19 @@ async fn test_policies(Extract(services): Extract<Services>) -> Json<TestPolicie
     links.retain(|link| state.links.get(link).is_some_and(|pod| pod.name.is_test_endpoint()));
     let has_other_policies = !state.sources.world().policies.is_empty();
     Json(TestPolicies { links: links.into_iter().collect(), has_other_policies })
+}
+
+/// Unlike [`explain`], this takes any addresses and protocol, as a trace needs.
+async fn explain_packet(
+    Extract(services): Extract<Services>,
+    Query(packet): Query<PacketQuery>,
+) -> Json<PacketVerdicts> {
+    let service = protocol(packet.protocol).map(|protocol| (protocol, packet.port));
+    let connection = Connection { from: packet.from, to: packet.to, service };
+    let decision = decide(services.shared.lock().sources.world(), &connection, EvaluationMode::InForce);
+    let [egress, ingress] = [decision.egress, decision.ingress]
+        .map(|verdict| PolicyVerdict { allowed: verdict.allows(), reason: verdict.to_string() });
+    Json(PacketVerdicts { egress, ingress })
 }
 
 /// Describes the data path to a node.

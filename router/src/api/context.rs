@@ -4,17 +4,20 @@ use axum::extract::FromRef;
 
 use super::Services;
 use super::connectivity::ConnectivityTests;
+use crate::trace;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) services: Services,
     pub(super) connectivity_tests: ConnectivityTests,
+    pub(super) trace: trace::Agent,
 }
 
 impl Context {
     pub(super) fn new(services: Services) -> Self {
-        Self { services, connectivity_tests: ConnectivityTests::default() }
+        let trace = trace::Agent::new(services.node.clone(), services.dns.clone(), services.policy_controller.clone());
+        Self { services, connectivity_tests: ConnectivityTests::default(), trace }
     }
 }
 

@@ -22,6 +22,7 @@ mod services;
 mod slots;
 mod streams;
 mod takeover;
+mod trace;
 
 pub use crate::compat::api::*;
 pub use crate::listener::ListenerState;

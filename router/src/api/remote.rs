@@ -24,6 +24,7 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
         connectivity::Step::NAME => {
             call.serve::<connectivity::Step, _>(|caller, request| connectivity::perform(context, caller, request)).await
         }
+        name if name.starts_with(crate::trace::METHOD_PREFIX) => context.trace.serve(call).await,
         _ => Err(Refusal::UnknownMethod),
     }
 }

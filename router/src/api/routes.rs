@@ -58,6 +58,7 @@ fn router(context: Context) -> Router {
         .route("/v1/paths", get(paths))
         .route("/v1/ping", post(ping::ping))
         .route("/v1/netcheck", post(netcheck::netcheck))
+        .route("/v1/trace", post(super::trace::run))
         .route("/v1/multicast", get(multicast))
         .route("/v1/connectivity", post(connectivity::forward))
         .route("/v1/ipam", get(ipam))

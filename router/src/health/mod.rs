@@ -13,7 +13,7 @@
 pub(crate) mod controller;
 mod egress;
 pub(crate) mod firewall;
-mod packet;
+pub(crate) mod packet;
 pub(crate) mod prober;
 mod report;
 mod round;

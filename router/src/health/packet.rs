@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
 use meshwork_dns::HEALTH_QUERY;
+use serde::{Deserialize, Serialize};
 
 /// The initial TCP sequence number of both ends.
 const SEQUENCE: u32 = 0x6d77_0000;
@@ -13,17 +14,18 @@ const WINDOW: u16 = 1024;
 const QR_BYTE: usize = 2;
 const QR_BIT: u8 = 0x80;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Protocol {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Protocol {
     Icmp,
     Tcp,
     Udp,
 }
 
 impl Protocol {
-    pub(super) const ALL: [Self; 3] = [Self::Icmp, Self::Tcp, Self::Udp];
+    pub(crate) const ALL: [Self; 3] = [Self::Icmp, Self::Tcp, Self::Udp];
 
-    pub(super) const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Icmp => "icmp",
             Self::Tcp => "tcp",
@@ -33,7 +35,7 @@ impl Protocol {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Request,
     Reply,
     /// TCP only: frees the half-open connection and its conntrack entry.
@@ -42,11 +44,11 @@ pub(super) enum Phase {
 
 /// For ICMP, the client's port is the echo identifier and the server's port is the sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Packet {
-    pub(super) protocol: Protocol,
-    pub(super) phase: Phase,
-    pub(super) source: SocketAddr,
-    pub(super) destination: SocketAddr,
+pub(crate) struct Packet {
+    pub(crate) protocol: Protocol,
+    pub(crate) phase: Phase,
+    pub(crate) source: SocketAddr,
+    pub(crate) destination: SocketAddr,
 }
 
 impl Packet {

@@ -84,6 +84,7 @@ targets!(
     host_firewall,
     netlink,
     counters,
+    trace,
 );
 
 #[test]

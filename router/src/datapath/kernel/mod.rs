@@ -54,6 +54,9 @@ pub const ROUTE_PROTOCOL: u8 = 83;
 /// Prefix of the host ends of pod links; 11 hex digits follow.
 pub const POD_LINK_PREFIX: &str = "mw";
 
+/// Prefix of the temporary devices through which a trace injects packets; 5 hex digits follow.
+pub(crate) const TRACE_LINK_PREFIX: &str = "meshwork-t";
+
 /// IPv4 gateway of every pod. It is assigned to `lo`, so the kernel answers ARP for it on every link.
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
@@ -69,7 +72,8 @@ pub fn is_pod_link(name: &str) -> bool {
 
 /// Whether an interface name is one of ours.
 pub(crate) fn is_ours(name: &str) -> bool {
-    name == TUN_NAME || vxlan::is_vxlan_link(name) || is_pod_link(name) || name == meshwork_api::health::PROBE_LINK
+    let is_probe = name == meshwork_api::health::PROBE_LINK || name.starts_with(TRACE_LINK_PREFIX);
+    name == TUN_NAME || vxlan::is_vxlan_link(name) || is_pod_link(name) || is_probe
 }
 
 /// Host prefix of an address.

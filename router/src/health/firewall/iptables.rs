@@ -51,7 +51,7 @@ fn rule(text: &str, table: &SavedTable<'_>) -> Option<Rule> {
             }),
         }
     }
-    Some(Rule { conditions, cases: vec![(Vec::new(), verdict)] })
+    Some(Rule { conditions, cases: vec![(Vec::new(), verdict)], text: text.to_owned() })
 }
 
 fn field(option: &str) -> Option<Field> {

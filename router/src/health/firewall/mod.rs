@@ -6,6 +6,7 @@ mod iptables;
 mod nftables;
 mod remedy;
 mod table;
+mod traced;
 mod transit;
 
 use std::fs;
@@ -13,7 +14,8 @@ use std::io::{self, Read};
 use std::process::Stdio;
 
 use self::table::{Backend, Family, Table, Truth};
-pub(super) use self::transit::{Hook, Interface, Transit};
+pub(crate) use self::traced::Culprit;
+pub(crate) use self::transit::{Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 
 /// The largest listing of one table that is read.
@@ -42,17 +44,21 @@ impl Firewall {
             }
             firewall.tables.push(table);
         }
+        firewall.read_legacy();
+        firewall
+    }
+
+    fn read_legacy(&mut self) {
         for family in [Family::Ip, Family::Ip6] {
             // Listing a legacy table that is not in use would create it.
             let names = fs::read_to_string(format!("/proc/net/{}_tables_names", family.name())).unwrap_or_default();
             for name in names.lines().filter(|name| iptables::TABLES.contains(name)) {
                 let mut table = Table::new(Backend::IptablesLegacy, family, name);
                 let save = format!("{}tables-legacy-save", family.name());
-                iptables::parse(&firewall.list(&[&save, "-t", name]), &mut table);
-                firewall.tables.push(table);
+                iptables::parse(&self.list(&[&save, "-t", name]), &mut table);
+                self.tables.push(table);
             }
         }
-        firewall
     }
 
     fn list(&mut self, command: &[&str]) -> String {
@@ -134,6 +140,7 @@ pub fn explain_firewall_listing(listing: &str) -> String {
     let (source, destination) = (([10, 32, 0, 2], 40_000).into(), ([10, 40, 0, 2], 80).into());
     let packet = Packet { protocol: Protocol::Tcp, phase: Phase::Request, source, destination };
     let transit = Transit { hook: Hook::Forward, from: Interface::Pod, to: Interface::Tunnel, packet };
+    std::hint::black_box((Culprit::among(&tables, &transit), traced::find_rule(listing, 1)));
     Firewall { tables, unreadable: Vec::new() }.explain(&[transit])
 }
 

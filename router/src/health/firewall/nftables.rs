@@ -62,7 +62,7 @@ fn rule(statements: &[Value]) -> Rule {
             },
         }
     }
-    Rule { conditions, cases }
+    Rule { conditions, cases, text: String::new() }
 }
 
 fn verdict(kind: &str, body: &Value) -> Option<Verdict> {

@@ -61,6 +61,8 @@ pub(super) struct Chain {
 pub(super) struct Rule {
     pub(super) conditions: Vec<Condition>,
     pub(super) cases: Vec<(Vec<Condition>, Verdict)>,
+    /// As iptables-save prints it; empty for nftables.
+    pub(super) text: String,
 }
 
 #[derive(Debug)]
@@ -124,6 +126,39 @@ impl Table {
             (true, true) => Truth::Maybe,
             (true, false) => Truth::Yes,
         }
+    }
+
+    /// The chain and text of the rule below `name` that most likely drops the packet. `None` if only a policy can.
+    pub(super) fn dropping_rule<'a>(&'a self, mut name: &'a str, transit: &Transit) -> Option<(&'a str, &'a str)> {
+        let mut cache = BTreeMap::new();
+        for _ in 0..=MAX_DEPTH {
+            let mut suspect = None;
+            for rule in &self.chains.get(name)?.rules {
+                let (matches, Some((_, verdict))) = (all_hold(&rule.conditions, transit), rule.cases.first()) else {
+                    continue;
+                };
+                let (drops, continues) = match verdict {
+                    _ if matches == Truth::No => continue,
+                    Verdict::Jump(target) | Verdict::Goto(target) => {
+                        let outcomes = self.evaluate(target, transit, 0, &mut cache);
+                        (outcomes.drops, outcomes.returns && matches!(verdict, Verdict::Jump(_)))
+                    }
+                    _ => (matches!(verdict, Verdict::Drop | Verdict::Unknown), false),
+                };
+                let is_final = matches == Truth::Yes && !continues;
+                if drops && (is_final || suspect.is_none()) {
+                    suspect = Some((rule, verdict));
+                }
+                if is_final {
+                    break;
+                }
+            }
+            match suspect? {
+                (_, Verdict::Jump(target) | Verdict::Goto(target)) => name = target,
+                (rule, _) => return Some((name, &rule.text)),
+            }
+        }
+        None
     }
 
     fn evaluate<'a>(

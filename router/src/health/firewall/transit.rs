@@ -13,7 +13,7 @@ use crate::health::packet::{Packet, Phase, Protocol};
 pub(super) const TUNNEL_PREFIX: &str = "meshwork";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::health) enum Hook {
+pub(crate) enum Hook {
     Prerouting,
     Input,
     Forward,
@@ -22,7 +22,7 @@ pub(in crate::health) enum Hook {
 }
 
 impl Hook {
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "prerouting" => Some(Self::Prerouting),
             "input" => Some(Self::Input),
@@ -36,7 +36,7 @@ impl Hook {
 
 /// Where a packet comes from or goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::health) enum Interface {
+pub(crate) enum Interface {
     /// A local socket.
     Host,
     Pod,
@@ -48,7 +48,7 @@ pub(in crate::health) enum Interface {
 }
 
 impl Interface {
-    pub(in crate::health) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         let mut padded = [0; 16];
         padded.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
         Some(Self::Named(padded))
@@ -86,11 +86,11 @@ pub(super) enum Field {
 
 /// An unspecified address in `packet` stands for an unknown one.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::health) struct Transit {
-    pub(in crate::health) hook: Hook,
-    pub(in crate::health) from: Interface,
-    pub(in crate::health) to: Interface,
-    pub(in crate::health) packet: Packet,
+pub(crate) struct Transit {
+    pub(crate) hook: Hook,
+    pub(crate) from: Interface,
+    pub(crate) to: Interface,
+    pub(crate) packet: Packet,
 }
 
 impl Transit {

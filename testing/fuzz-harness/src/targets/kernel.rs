@@ -56,3 +56,30 @@ pub(super) fn host_firewall_seeds() -> Vec<Vec<u8>> {
     let nft = "\tchain filter_FORWARD { # handle 1\n\t\tiifname \"mw*\" accept comment \"meshwork\" # handle 7\n\t}\n";
     vec![iptables.into(), nft.into()]
 }
+
+pub(super) fn trace(bytes: &[u8]) {
+    let has_probe = meshwork_router::replay_trace_events(bytes);
+    assert!(!has_probe || bytes.len() > 40, "a probe has an IP and a TCP header");
+}
+
+/// A TCP SYN is selected, and then dropped by another table.
+pub(super) fn trace_seeds() -> Vec<Vec<u8>> {
+    let attribute = |kind: u16, value: &[u8]| {
+        let mut bytes = [&(4 + value.len() as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+        bytes
+    };
+    let ip = [0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 32, 0, 2, 10, 40, 0, 2];
+    let tcp = [0xee, 0x48, 0, 80, 0, 0, 0, 0, 0, 0, 0, 0, 0x50, 2, 4, 0, 0, 0, 0, 0];
+    let event = |table: &[u8]| {
+        let (rule, verdict) = ([0, 0, 0, 3], attribute(1, &[0; 4]));
+        let fields: [(u16, &[u8]); 7] =
+            [(1, table), (2, b"before_prerouting\0"), (4, &rule), (5, &verdict), (6, &[7; 4]), (8, &ip), (9, &tcp)];
+        let body = fields.map(|(kind, value)| attribute(kind, value)).concat();
+        [&(20 + body.len() as u32).to_ne_bytes()[..], &0x0a11_u16.to_ne_bytes(), &[0; 10], &[2, 0, 0, 0], &body]
+            .concat()
+    };
+    let seed = [event(b"own\0"), event(b"host\0")].concat();
+    assert!(meshwork_router::replay_trace_events(&seed), "the seed is valid");
+    vec![seed]
+}

@@ -96,5 +96,6 @@ pub const TARGETS: &[Target] = &[
         bound: bound(64, FRAME, 4000, 2),
     },
     Target { name: "netlink", run: kernel::netlink, seeds: kernel::netlink_seeds, bound: bound(64, FRAME, 8000, 1) },
+    Target { name: "trace", run: kernel::trace, seeds: kernel::trace_seeds, bound: bound(64, FRAME, 4000, 1) },
     Target { name: "counters", run: kernel::counters, seeds: kernel::counter_seeds, bound: bound(64, JSON, 4000, 1) },
 ];

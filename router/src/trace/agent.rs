@@ -1,0 +1,227 @@
+//! Serves a coordinator's requests, and owns this node's trace sessions.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use meshwork_api::link::LinkMacs;
+use meshwork_api::model::PathKind;
+use meshwork_api::trace::{MAX_TIMEOUT_S, TraceCause, TraceStage, TraceStep};
+use meshwork_dns::Dns;
+use meshwork_sys::inject::Injector;
+use meshwork_sys::netlink::Netlink;
+use meshwork_wire::PeerId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
+
+use super::flow::{CLIENT_PORTS, Flow};
+use super::protocol::{
+    Close, DescribePath, Observation, Observe, OpenSource, OpenWatch, PathFacts, Resolve, SessionId, Source,
+};
+use super::session::{Session, Surroundings};
+use super::{fault, lookup};
+use crate::datapath::kernel::TRACE_LINK_PREFIX;
+use crate::health::packet::Protocol;
+use crate::node::{NodeGone, NodeHandle};
+use crate::observe::health::BLOCKED_PORT;
+use crate::rpc::{Call, Method, Outcome, Refusal};
+
+/// Each session adds two chains to every netfilter hook. A trace has up to three at a time.
+const MAX_SESSIONS: usize = 16;
+
+/// The fields are dropped in order, so the slot is free only after the kernel objects are gone.
+struct Slot {
+    session: Mutex<Session>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Only the node that opened a session can use it.
+type Sessions = BTreeMap<(PeerId, SessionId), Arc<Slot>>;
+
+#[derive(Clone)]
+pub(crate) struct Agent {
+    node: NodeHandle,
+    dns: Option<Arc<Dns>>,
+    policy_controller: PathBuf,
+    sessions: Arc<Mutex<Sessions>>,
+    permits: Arc<Semaphore>,
+}
+
+/// Shown to the coordinator's operator.
+#[derive(Debug, thiserror::Error)]
+enum AgentError {
+    #[error("too many traces are running; try again in a few seconds")]
+    Busy,
+    #[error("the trace has expired, or meshd was restarted; try again")]
+    Expired,
+    #[error("no pod with a Meshwork link has the address {0}; see `meshctl ps` on that node")]
+    NoPod(IpAddr),
+    #[error("the node knows no path to that peer; see `meshctl paths` there")]
+    NoPath,
+    #[error(transparent)]
+    Kernel(#[from] meshwork_sys::Error),
+    #[error(transparent)]
+    Gone(#[from] NodeGone),
+}
+
+impl Agent {
+    pub(crate) fn new(node: NodeHandle, dns: Option<Arc<Dns>>, policy_controller: PathBuf) -> Self {
+        Self { node, dns, policy_controller, sessions: Arc::default(), permits: Arc::new(Semaphore::new(MAX_SESSIONS)) }
+    }
+
+    pub(crate) async fn serve(&self, call: Call) -> Outcome {
+        async fn text<T>(result: impl Future<Output = Result<T, AgentError>>) -> Result<T, String> {
+            result.await.map_err(|error| error.to_string())
+        }
+        match call.method() {
+            Resolve::NAME => call.serve::<Resolve, _>(|_, request| lookup::resolve(self.dns.as_deref(), request)).await,
+            OpenSource::NAME => {
+                call.serve::<OpenSource, _>(|by, request| text(self.open_source(by.peer, request))).await
+            }
+            OpenWatch::NAME => call.serve::<OpenWatch, _>(|by, request| text(self.open_watch(by.peer, request))).await,
+            Observe::NAME => call.serve::<Observe, _>(|by, request| text(self.observe(by.peer, request))).await,
+            DescribePath::NAME => call.serve::<DescribePath, _>(|_, request| text(self.path(request.peer))).await,
+            Close::NAME => call.serve::<Close, _>(|by, request| text(self.close(by.peer, request.session))).await,
+            _ => Err(Refusal::UnknownMethod),
+        }
+    }
+
+    async fn open_source(&self, caller: PeerId, request: OpenSource) -> Result<Result<Source, TraceStep>, AgentError> {
+        let OpenSource { pod, protocol, mut server, lifetime_ms } = request;
+        let (permit, surroundings) = (self.permit()?, self.surroundings().await?);
+        let link =
+            pod.map(|pod| surroundings.pod_links.get(&pod).cloned().ok_or(AgentError::NoPod(pod))).transpose()?;
+        let pod_mtu = self.node.status().await?.mtu;
+        let port = CLIENT_PORTS.start() + (crate::random::number() % CLIENT_PORTS.len() as u64) as u16;
+        if protocol == Protocol::Icmp {
+            server.set_port(port);
+        }
+        let started = blocking(move || {
+            let sender = match pod.zip(link) {
+                Some((pod, link)) => pod_sender(pod, &link)?,
+                None => host_sender(server, pod_mtu),
+            };
+            Ok(match sender {
+                Ok((client, injector, mtu)) => {
+                    let flow = Flow { protocol, client: (client, port).into(), server };
+                    Ok((Session::start(flow, Some(injector), surroundings)?, flow, mtu))
+                }
+                Err(step) => Err(step),
+            })
+        });
+        Ok(started.await?.map(|(session, flow, mtu)| Source {
+            session: self.register(caller, session, permit, lifetime_ms),
+            flow,
+            mtu: mtu.try_into().unwrap_or(u16::MAX),
+        }))
+    }
+
+    async fn open_watch(&self, caller: PeerId, request: OpenWatch) -> Result<SessionId, AgentError> {
+        let (permit, surroundings) = (self.permit()?, self.surroundings().await?);
+        let session = blocking(move || Session::start(request.flow, None, surroundings)).await?;
+        Ok(self.register(caller, session, permit, request.lifetime_ms))
+    }
+
+    async fn observe(&self, caller: PeerId, request: Observe) -> Result<Observation, AgentError> {
+        let slot = self.sessions().get(&(caller, request.session)).cloned().ok_or(AgentError::Expired)?;
+        // Not waiting for the lock keeps one caller from occupying a thread per request.
+        let observe =
+            move || Ok(slot.session.try_lock().ok().map(|mut it| it.observe(request.probe, bounded(request.wait_ms))));
+        Ok(blocking(observe).await?.ok_or(AgentError::Busy)??)
+    }
+
+    async fn close(&self, caller: PeerId, session: SessionId) -> Result<(), AgentError> {
+        let slot = self.sessions().remove(&(caller, session));
+        spawn_blocking(move || drop(slot)).await.map_err(|_| NodeGone.into())
+    }
+
+    async fn path(&self, peer: PeerId) -> Result<PathFacts, AgentError> {
+        let path = self
+            .node
+            .paths()
+            .await?
+            .paths
+            .paths
+            .into_iter()
+            .find(|path| path.peer == peer)
+            .ok_or(AgentError::NoPath)?;
+        let status = self.node.status().await?;
+        let advertised = self.node.peers().await?.peers.into_iter().find(|known| known.id == peer);
+        let advertised = advertised.and_then(|known| known.endpoints.into_iter().min_by_key(SocketAddr::is_ipv6));
+        Ok(PathFacts {
+            kind: path.kind,
+            is_up: path.up,
+            via: self.node.nicknames(path.via).await?,
+            reason: path.reason,
+            rtt_us: path.rtt_us,
+            mtu: path.mtu,
+            pod_mtu: status.mtu,
+            endpoint: path.endpoint.filter(|_| path.kind == PathKind::Direct).or(advertised),
+            blocked_port: status.reasons.into_iter().find(|reason| reason.starts_with(BLOCKED_PORT)),
+        })
+    }
+
+    fn permit(&self) -> Result<OwnedSemaphorePermit, AgentError> {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AgentError::Busy)
+    }
+
+    async fn surroundings(&self) -> Result<Surroundings, NodeGone> {
+        let mut pod_links = BTreeMap::new();
+        for lease in
+            self.node.leases().await?.into_iter().filter(|lease| !lease.address_only && lease.lost_to.is_none())
+        {
+            pod_links.extend(lease.addresses.iter().map(|address| (*address, lease.host_interface.clone())));
+        }
+        Ok(Surroundings { pod_links, policy_controller: self.policy_controller.clone() })
+    }
+
+    /// The session ends after its lifetime even if the coordinator has gone.
+    fn register(&self, caller: PeerId, session: Session, permit: OwnedSemaphorePermit, lifetime_ms: u32) -> SessionId {
+        let (id, agent) = (crate::random::number() as SessionId, self.clone());
+        self.sessions().insert((caller, id), Arc::new(Slot { session: Mutex::new(session), _permit: permit }));
+        tokio::spawn(async move {
+            tokio::time::sleep(bounded(lifetime_ms)).await;
+            agent.close(caller, id).await
+        });
+        id
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, Sessions> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A duration that a peer has requested.
+pub(super) fn bounded(milliseconds: u32) -> Duration {
+    Duration::from_millis(milliseconds.min(MAX_TIMEOUT_S * 1000).into())
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> meshwork_sys::Result<T> + Send + 'static,
+) -> Result<T, AgentError> {
+    Ok(spawn_blocking(work).await.map_err(|_| NodeGone)??)
+}
+
+/// The source address, the injector and the MTU, or the step at which the source fails.
+type Sender = Result<(IpAddr, Injector, u32), TraceStep>;
+
+fn pod_sender(pod: IpAddr, name: &str) -> meshwork_sys::Result<Sender> {
+    let link = Netlink::connect()?.link(name)?.filter(|link| link.running);
+    let Some((link, macs)) = link.zip(LinkMacs::of_host_interface(name)) else {
+        return Ok(Err(fault::link_down(TraceStage::Source, name)));
+    };
+    let device = format!("{TRACE_LINK_PREFIX}{:05x}", crate::random::number() & 0xf_ffff);
+    Ok(Ok((pod, Injector::on_link(&device, &link, macs.pod.0)?, link.mtu)))
+}
+
+/// Connecting a UDP socket selects the source address without sending anything.
+fn host_sender(server: SocketAddr, mtu: u32) -> Sender {
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    match UdpSocket::bind((any, 0)).and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr())) {
+        Ok(client) => Ok((client.ip(), Injector::from_host(), mtu)),
+        Err(error) => Err(TraceStep::ok(TraceStage::Route, "", format!("no usable route to {}: {error}", server.ip()))
+            .failed(TraceCause::NoRoute, format!("see `ip route get {}` and `ip rule` on that node", server.ip()))),
+    }
+}

@@ -1,0 +1,26 @@
+//! `meshctl trace`: sends a real packet from a pod or node and follows it through the kernels of both nodes.
+//!
+//! The node on which the command runs is the [`coordinator`]. It calls the [`agent`] of the source and destination nodes
+//! itself, so each of them checks the coordinator's own access and none acts on behalf of a less trusted node.
+//!
+//! - [`directory`]: what the command's names stand for (sans-I/O)
+//! - [`flow`]: the probe packet, and the patterns that select it and its replies (sans-I/O)
+//! - [`journey`]: kernel events, reduced to one packet's way through one node (sans-I/O)
+//! - [`session`], [`fault`]: one node's tracer, and why that node dropped a packet
+//! - [`verdict`]: the steps of the report (sans-I/O)
+
+mod agent;
+mod coordinator;
+mod directory;
+mod fault;
+mod flow;
+mod journey;
+mod lookup;
+mod protocol;
+mod session;
+mod verdict;
+
+pub(crate) use agent::Agent;
+pub(crate) use coordinator::{TraceError, run};
+pub use journey::replay_trace_events;
+pub(crate) use protocol::METHOD_PREFIX;

@@ -1,0 +1,153 @@
+//! The coordinator's requests to agents. All need [`Access::Trusted`]: they send packets as a pod or reveal rules.
+
+use std::net::{IpAddr, SocketAddr};
+
+use meshwork_api::model::PathKind;
+use meshwork_api::trace::{PacketVerdicts, TraceStep};
+use meshwork_wire::PeerId;
+use serde::{Deserialize, Serialize};
+
+use super::flow::{Flow, Header};
+use crate::health::packet::Protocol;
+use crate::rpc::{Access, Method};
+
+/// What the names of these methods start with.
+pub(crate) const METHOD_PREFIX: &str = "trace.";
+
+macro_rules! methods {
+    ($($request:ident = $name:literal -> $response:ty;)*) => {$(
+        impl Method for $request {
+            const NAME: &'static str = $name;
+            const ACCESS: Access = Access::Trusted;
+            type Request = Self;
+            type Response = $response;
+        }
+    )*};
+}
+
+methods! {
+    Resolve = "trace.resolve" -> Resolved;
+    OpenSource = "trace.source" -> Result<Source, TraceStep>;
+    OpenWatch = "trace.watch" -> SessionId;
+    Observe = "trace.observe" -> Observation;
+    Close = "trace.close" -> ();
+    DescribePath = "trace.path" -> PathFacts;
+}
+
+pub(super) type SessionId = u32;
+
+/// Resolves a name as a pod in `namespace` would.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Resolve {
+    pub(super) name: String,
+    pub(super) namespace: String,
+    pub(super) ipv6: bool,
+    pub(super) timeout_ms: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Resolved {
+    /// Where pods send their queries.
+    pub(super) server: Option<SocketAddr>,
+    /// `None` if the step failed.
+    pub(super) address: Option<IpAddr>,
+    pub(super) step: TraceStep,
+}
+
+/// Opens a session that sends probes. The response is a failed step if the source cannot send.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OpenSource {
+    /// The address of one of the node's pods; `None` for the node itself.
+    pub(super) pod: Option<IpAddr>,
+    pub(super) protocol: Protocol,
+    pub(super) server: SocketAddr,
+    pub(super) lifetime_ms: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Source {
+    pub(super) session: SessionId,
+    pub(super) flow: Flow,
+    pub(super) mtu: u16,
+}
+
+/// Opens a session that only observes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OpenWatch {
+    pub(super) flow: Flow,
+    pub(super) lifetime_ms: u32,
+}
+
+/// Sends a probe if one is given, and reports what the node has seen since the last probe.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Observe {
+    pub(super) session: SessionId,
+    pub(super) probe: Option<Probe>,
+    /// The longest wait for events.
+    pub(super) wait_ms: u32,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Probe {
+    pub(super) size: u16,
+    /// The probe expires at the next hop, and only its reply from this node is awaited. It shows which node must watch,
+    /// and its conntrack entry keeps later probes on the same Service endpoint.
+    pub(super) is_scout: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Close {
+    pub(super) session: SessionId,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Observation {
+    pub(super) request: Option<Leg>,
+    pub(super) reply: Option<Leg>,
+    /// For the request; `None` if it met no policy rules or `mesh-npc` did not answer.
+    pub(super) policy: Option<PacketVerdicts>,
+}
+
+/// What one node did with one packet.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Leg {
+    /// The header before and after NAT.
+    pub(super) first: Header,
+    pub(super) last: Header,
+    pub(super) met_policy: bool,
+    pub(super) end: End,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum End {
+    /// The node's own sockets.
+    Host,
+    /// These three hold the name of the output interface.
+    Pod(String),
+    Mesh(String),
+    Outside(String),
+    Dropped(TraceStep),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct DescribePath {
+    pub(super) peer: PeerId,
+}
+
+/// The source node's view of its path to a peer.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PathFacts {
+    pub(super) kind: PathKind,
+    pub(super) is_up: bool,
+    /// Nicknames of the relays.
+    pub(super) via: Vec<String>,
+    pub(super) reason: String,
+    pub(super) rtt_us: Option<u64>,
+    pub(super) mtu: u32,
+    pub(super) pod_mtu: u32,
+    /// The peer's own underlay address, even if a relay is in use.
+    pub(super) endpoint: Option<SocketAddr>,
+    /// The source node's finding that its own firewall blocks the mesh's port.
+    pub(super) blocked_port: Option<String>,
+}

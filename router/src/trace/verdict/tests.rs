@@ -1,0 +1,152 @@
+use std::time::Duration;
+
+use meshwork_api::model::PeerName;
+use meshwork_api::trace::{TraceReport, TraceVerdict};
+use meshwork_wire::PeerId;
+
+use super::super::flow::Header;
+use super::*;
+
+const CLIENT: ([u8; 4], u16) = ([10, 32, 0, 2], 61_000);
+const SERVER: ([u8; 4], u16) = ([10, 40, 0, 2], 80);
+
+fn leg(kind: Kind, end: End) -> Option<Leg> {
+    let (source, destination) = if kind == Kind::Syn { (CLIENT, SERVER) } else { (SERVER, CLIENT) };
+    let header = Header { kind, source: source.into(), destination: destination.into(), ttl: 64 };
+    Some(Leg { first: header, last: header, met_policy: false, end })
+}
+
+fn mesh() -> End {
+    End::Mesh("meshwork0".into())
+}
+
+fn pod() -> End {
+    End::Pod("mw0".into())
+}
+
+fn firewall() -> End {
+    End::Dropped(Step::ok(Stage::Firewall, "", "dropped").failed(Cause::Firewall, "allow it"))
+}
+
+fn seen(request: End, reply: Option<Leg>) -> Observation {
+    Observation { request: leg(Kind::Syn, request), reply, policy: None }
+}
+
+fn evidence(at_source: Observation, at_target: Result<Observation, RpcError>) -> Evidence {
+    let endpoint = |number: u8| Endpoint {
+        label: format!("pod p{number}"),
+        node: PeerName { id: PeerId([number; 16]), nickname: format!("h{number}") },
+        namespace: Some(String::new()),
+        addresses: Vec::new(),
+    };
+    Evidence {
+        flow: Flow { protocol: Protocol::Tcp, client: CLIENT.into(), server: SERVER.into() },
+        size: 40,
+        mtu: 1400,
+        source: endpoint(1),
+        at_source,
+        service: None,
+        target: Some(endpoint(2)),
+        at_target: Some(at_target),
+        path: None,
+    }
+}
+
+fn healthy() -> Evidence {
+    evidence(seen(mesh(), leg(Kind::SynAck, pod())), Ok(seen(pod(), leg(Kind::SynAck, mesh()))))
+}
+
+fn summary(step: &Step) -> (Stage, &str, Option<Cause>) {
+    (step.stage, &step.node, step.cause)
+}
+
+#[test]
+fn a_healthy_trace_lists_every_step() {
+    use Stage::{Delivery, EgressPolicy, IngressPolicy, Path, Reply, Route, Source};
+    let report = TraceReport::new(healthy().steps());
+    let stages: Vec<_> = report.steps.iter().map(|step| step.stage).collect();
+    assert_eq!(stages, [Source, EgressPolicy, Route, Path, IngressPolicy, Delivery, Reply]);
+    assert_eq!(report.verdict, TraceVerdict::Reachable);
+}
+
+#[test]
+fn a_loss_is_located_by_the_last_node_that_saw_a_packet() {
+    let (sent, reply) = (|| seen(mesh(), None), |end| leg(Kind::SynAck, end));
+    for (at_source, at_target, stage, node, cause) in [
+        (seen(firewall(), None), Observation::default(), Stage::Firewall, "h1", Cause::Firewall),
+        (sent(), Observation::default(), Stage::Path, "h2", Cause::PathDown),
+        (sent(), seen(firewall(), None), Stage::Firewall, "h2", Cause::Firewall),
+        // A firewall's reset is not mistaken for a closed port.
+        (seen(mesh(), leg(Kind::Reset, pod())), seen(firewall(), None), Stage::Firewall, "h2", Cause::Firewall),
+        (seen(mesh(), leg(Kind::Reset, pod())), seen(pod(), None), Stage::Reply, "h2", Cause::NoListener),
+        (sent(), seen(pod(), None), Stage::Reply, "h2", Cause::NoReply),
+        (sent(), seen(pod(), reply(firewall())), Stage::Reply, "h2", Cause::Firewall),
+        (sent(), seen(pod(), reply(mesh())), Stage::Reply, "h2", Cause::PathDown),
+        (seen(mesh(), reply(firewall())), seen(pod(), reply(mesh())), Stage::Reply, "h1", Cause::Firewall),
+    ] {
+        let report = TraceReport::new(evidence(at_source, Ok(at_target)).steps());
+        assert_eq!(summary(report.steps.last().unwrap()), (stage, node, Some(cause)));
+        assert_eq!(report.verdict, TraceVerdict::Unreachable);
+    }
+}
+
+#[test]
+fn a_destination_that_does_not_take_part_gives_a_partial_result() {
+    let peer = || "h2".to_owned();
+    for (error, cause, if_silent) in [
+        (RpcError::Unsupported { peer: peer() }, Cause::PeerTooOld, Cause::NoReply),
+        (RpcError::Forbidden { peer: peer() }, Cause::Forbidden, Cause::NoReply),
+        (RpcError::Timeout { peer: peer(), timeout: Duration::ZERO }, Cause::NodeUnreachable, Cause::PathDown),
+    ] {
+        let report = TraceReport::new(evidence(healthy().at_source, Err(error.clone())).steps());
+        assert_eq!(report.verdict, TraceVerdict::Reachable);
+        assert!(report.steps.iter().any(|step| summary(step) == (Stage::Delivery, "h2", Some(cause))));
+        assert_eq!(evidence(seen(mesh(), None), Err(error)).last_step().cause, Some(if_silent));
+    }
+}
+
+#[test]
+fn unanswered_udp_counts_only_if_its_delivery_was_seen() {
+    let verdict = |at_target| {
+        let mut evidence = evidence(seen(mesh(), None), at_target);
+        evidence.flow.protocol = Protocol::Udp;
+        TraceReport::new(evidence.steps()).verdict
+    };
+    assert_eq!(verdict(Ok(seen(pod(), None))), TraceVerdict::Reachable);
+    assert_eq!(verdict(Err(RpcError::Forbidden { peer: "h2".into() })), TraceVerdict::Inconclusive);
+}
+
+#[test]
+fn a_large_packet_is_black_holed_only_if_the_sender_is_not_told() {
+    let cause = |reply| evidence(seen(mesh(), reply), Ok(Observation::default())).mtu_step(&healthy()).cause;
+    assert_eq!(cause(None), Some(Cause::MtuBlackHole));
+    assert_eq!(cause(leg(Kind::TooBig { mtu: 1280 }, firewall())), Some(Cause::MtuBlackHole));
+    assert_eq!(cause(leg(Kind::TooBig { mtu: 1280 }, pod())), None);
+    assert_eq!(healthy().mtu_step(&healthy()).status, TraceStatus::Ok);
+}
+
+#[test]
+fn underlay_probes_tell_a_dead_peer_from_a_blocked_port() {
+    let answered = |kind: Option<Kind>| seen(End::Outside("eth0".into()), kind.and_then(|kind| leg(kind, End::Host)));
+    for (udp, echo, node, cause) in [
+        (answered(Some(Kind::PortUnreachable)), Some(Kind::EchoReply), "h2", Cause::PeerDown),
+        (answered(None), Some(Kind::EchoReply), "h2", Cause::PortBlocked),
+        (answered(None), None, "h2", Cause::PeerDown),
+        (seen(firewall(), None), Some(Kind::EchoReply), "h1", Cause::Firewall),
+    ] {
+        let step = diagnose_path(&healthy(), ([192, 0, 2, 2], 6783).into(), &udp, &answered(echo));
+        assert_eq!(summary(&step), (Stage::Path, node, Some(cause)));
+    }
+}
+
+#[test]
+fn an_unanswered_address_that_no_pod_has_is_reported_as_unknown() {
+    for (reply, cause) in [
+        (None, Some(Cause::UnknownAddress)),
+        (Some(Kind::Unreachable), Some(Cause::UnknownAddress)),
+        (Some(Kind::SynAck), None),
+    ] {
+        let at_source = seen(mesh(), reply.and_then(|kind| leg(kind, pod())));
+        assert_eq!(Evidence { at_source, target: None, at_target: None, ..healthy() }.last_step().cause, cause);
+    }
+}
