@@ -23,5 +23,6 @@ mod random_bytes;
 mod report;
 mod rootless;
 mod three_hosts;
+mod trace;
 mod untrusted_clients;
 mod wrong_secret;
