@@ -214,7 +214,7 @@ mod tests {
         for (client, server) in [("10.32.0.2:61000", "10.40.0.2:80"), ("[fd00::1]:61000", "[fd00::2]:53")] {
             for protocol in Protocol::ALL {
                 let flow = Flow { protocol, client: client.parse().unwrap(), server: server.parse().unwrap() };
-                assert_eq!(flow.encode(64, 0).unwrap().len(), flow.min_size().into());
+                assert_eq!(flow.encode(64, 0).unwrap().len(), usize::from(flow.min_size()));
                 let packet = flow.encode(64, 1400).unwrap();
                 assert_eq!(packet.len(), 1400);
                 let (network, transport) = packet.split_at(flow.ip_header().into());
