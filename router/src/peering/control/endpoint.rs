@@ -36,6 +36,9 @@ const REFUSE_ABOVE_OVERLOADED: usize = 24;
 /// endpoints longer than a dead one would.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// After a peer has restarted, the endpoint can take 30 s to become idle, which must not delay a shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The QUIC endpoint on the shared socket.
 pub struct ControlEndpoint {
     endpoint: Endpoint,
@@ -159,10 +162,10 @@ impl ControlEndpoint {
         self.shared.callers().refused(Instant::now(), address, reason);
     }
 
-    /// Closes all links and waits until the peers have been notified.
+    /// Closes all links and waits until the peers have been notified, or for [`CLOSE_TIMEOUT`].
     pub async fn close(&self) {
         self.endpoint.close(0u32.into(), b"");
-        self.endpoint.wait_idle().await;
+        let _ = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
     }
 }
 
