@@ -17,9 +17,29 @@ pub fn protocol(number: u8) -> Option<Protocol> {
     NUMBERS.iter().find(|(known, _)| *known == number).map(|(_, protocol)| *protocol)
 }
 
-/// Parses a packet's headers. Finds no port behind IPv6 extension headers or in non-initial fragments.
+/// The fields of a packet that identify its flow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Headers {
+    /// What policies match.
+    pub connection: Connection,
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// The source port, if there is a destination port.
+    pub source_port: Option<u16>,
+    /// The length of the whole packet.
+    pub length: u32,
+}
+
+/// Like [`headers`], but returns only what policies match.
 #[must_use]
 pub fn connection(packet: &[u8]) -> Option<Connection> {
+    headers(packet).map(|headers| headers.connection)
+}
+
+/// Parses a packet's headers. Finds no port behind IPv6 extension headers or in non-initial fragments.
+#[must_use]
+pub fn headers(packet: &[u8]) -> Option<Headers> {
     let (from, to, number, ports): (IpAddr, IpAddr, u8, usize) = match packet.first()? >> 4 {
         4 => {
             let address = |at: usize| Some(Ipv4Addr::from(<[u8; 4]>::try_from(packet.get(at..at + 4)?).ok()?).into());
@@ -34,9 +54,11 @@ pub fn connection(packet: &[u8]) -> Option<Connection> {
         }
         _ => return None,
     };
-    let port = || Some(u16::from_be_bytes(packet.get(ports + 2..ports + 4)?.try_into().ok()?));
-    let service = protocol(number).and_then(|protocol| Some((protocol, port()?)));
-    Some(Connection { from, to, service })
+    let field = |at: usize| Some(u16::from_be_bytes(packet.get(at..at + 2)?.try_into().ok()?));
+    let service = protocol(number).zip(field(ports + 2));
+    let length = if from.is_ipv4() { field(2)?.into() } else { u32::from(field(4)?) + HEADER6 as u32 };
+    let source_port = service.and(field(ports));
+    Some(Headers { connection: Connection { from, to, service }, protocol: number, source_port, length })
 }
 
 #[cfg(test)]

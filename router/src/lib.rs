@@ -11,8 +11,8 @@
 //! - `rpc`: encrypted requests between nodes
 //! - [`observe`]: events and health
 //!
-//! [`api`], [`tasks`], `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules point one
-//! way, which `tests/architecture.rs` checks.
+//! [`api`], [`tasks`], `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! point one way, which `tests/architecture.rs` checks.
 
 pub mod api;
 mod compat;
@@ -22,6 +22,7 @@ pub mod connectivity;
 pub mod daemon;
 pub mod datapath;
 mod dns;
+mod flows;
 mod handover;
 mod health;
 pub mod ipam;

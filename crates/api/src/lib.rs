@@ -10,6 +10,7 @@ mod compat;
 pub mod connectivity;
 pub mod dns;
 pub mod event;
+pub mod flows;
 pub mod health;
 pub mod install;
 pub mod link;

@@ -11,6 +11,17 @@ pub(crate) fn set_receive_buffer(socket: impl AsFd, bytes: usize) -> io::Result<
     Ok(forced.or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, bytes))?)
 }
 
+/// The number of messages that the kernel has discarded because the receive buffer was full.
+pub(crate) fn dropped_messages(socket: impl AsFd) -> io::Result<u32> {
+    const DROPS: usize = libc::SK_MEMINFO_DROPS as usize;
+    let (fd, mut info) = (socket.as_fd().as_raw_fd(), [0_u32; DROPS + 1]);
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: `info` is writable for `length` bytes during the call, and the kernel writes no more than that.
+    let result =
+        unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_MEMINFO, info.as_mut_ptr().cast(), &raw mut length) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(info[DROPS]) }
+}
+
 /// Enables a boolean option that neither rustix nor socket2 wraps.
 pub(crate) fn enable(socket: impl AsFd, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
     set::<libc::c_int>(socket, level, option, &1)

@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 
+use meshwork_api::flows::PolicyDecision;
 use meshwork_api::policy::DroppedPacket;
 use meshwork_npc::{Connection, EvaluationMode, World, decide, packet, script};
 use meshwork_sys::netlink::{LoggedPacket, PacketLog};
 use tokio::sync::broadcast;
 
-use super::{ControllerError, Shared};
+use super::{ControllerError, Shared, flows};
 
 /// The number of packets by which a reader may lag.
 const BUFFER_PACKETS: usize = 256;
@@ -40,7 +41,10 @@ fn read_log(shared: &Shared, drops: &Drops) -> meshwork_sys::Result<()> {
     let mut log = PacketLog::join(script::LOG_GROUP, script::LOGGED_BYTES)?;
     loop {
         for logged in log.packets()? {
-            let Some(dropped) = explained(shared.lock().sources.world(), &logged) else { continue };
+            let Some((dropped, decision)) = explained(shared.lock().sources.world(), &logged) else { continue };
+            if !dropped.staged {
+                shared.lock().recent_drops.push(&logged.packet, dropped.direction == "egress", decision);
+            }
             let DroppedPacket { direction, staged, from, to, port, reason } = &dropped;
             let what = if *staged { "would be dropped" } else { "dropped" };
             tracing::info!(direction, from, to, port, reason, "{what}");
@@ -50,7 +54,7 @@ fn read_log(shared: &Shared, drops: &Drops) -> meshwork_sys::Result<()> {
     }
 }
 
-fn explained(world: &World, logged: &LoggedPacket) -> Option<DroppedPacket> {
+fn explained(world: &World, logged: &LoggedPacket) -> Option<(DroppedPacket, PolicyDecision)> {
     let connection = packet::connection(&logged.packet)?;
     let direction = logged.prefix.trim_start_matches("staged-");
     let staged = direction != logged.prefix;
@@ -65,7 +69,10 @@ fn explained(world: &World, logged: &LoggedPacket) -> Option<DroppedPacket> {
     let named = |address: IpAddr| world.name_at(address).map_or_else(|| address.to_string(), ToString::to_string);
     let Connection { from, to, service } = connection;
     let port = service.map(|(protocol, port)| format!("{port}/{}", protocol.name())).unwrap_or_default();
-    Some(DroppedPacket { direction: direction.to_owned(), staged, from: named(from), to: named(to), port, reason })
+    let policies = if opinion.allows() { Vec::new() } else { flows::policies(&opinion) };
+    let decision = PolicyDecision::new(&policies, &reason);
+    let direction = direction.to_owned();
+    Some((DroppedPacket { direction, staged, from: named(from), to: named(to), port, reason }, decision))
 }
 
 #[cfg(test)]
@@ -80,7 +87,7 @@ mod tests {
         let name = PodName { cluster: None, namespace: "shop".to_owned(), name: "db".to_owned() };
         world.pods.insert(name, Pod { addresses: [IpAddr::from([10, 32, 0, 3])].into(), ..Pod::default() });
         let packet = vec![0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 32, 0, 2, 10, 32, 0, 3, 0x9c, 0x40, 0, 80];
-        let sender = explained(&world, &LoggedPacket { prefix: "staged-ingress".to_owned(), packet }).unwrap();
+        let (sender, _) = explained(&world, &LoggedPacket { prefix: "staged-ingress".to_owned(), packet }).unwrap();
         assert_eq!(
             (sender.from.as_str(), sender.to.as_str(), sender.port.as_str()),
             ("10.32.0.2", "shop/db", "80/tcp")

@@ -12,6 +12,7 @@
 //! - [`labels`]: the label exchange between clusters
 //! - [`connections`]: termination of denied connections
 //! - [`drops`]: the drop log
+//! - [`flows`]: recent drops and policy names for `meshctl flows`
 //! - [`report`] and [`server`]: the API, metrics and health checks
 
 mod cluster;
@@ -22,6 +23,7 @@ mod enforcer;
 mod error;
 mod files;
 mod flags;
+mod flows;
 mod labels;
 mod mesh;
 mod report;
@@ -118,6 +120,7 @@ struct State {
     changed_in: Option<Duration>,
     /// An update has been received but not installed yet.
     outdated: bool,
+    recent_drops: flows::RecentDrops,
 }
 
 impl State {

@@ -14,6 +14,7 @@ use axum::{Json, Router};
 use futures_util::stream::unfold;
 use meshwork_api::client::Client;
 use meshwork_api::connectivity::TestPolicies;
+use meshwork_api::flows::controller::{ControllerQuery, ControllerReport};
 use meshwork_api::model::{ErrorBody, ErrorDetail, Path, Paths, Status};
 use meshwork_api::policy::{
     MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyList, controller_socket,
@@ -32,7 +33,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::broadcast::error::RecvError;
 
 use super::drops::Drops;
-use super::{ControllerError, DAEMON_TIMEOUT, Flags, Shared, report};
+use super::{ControllerError, DAEMON_TIMEOUT, Flags, Shared, flows, report};
 
 #[derive(Clone)]
 struct Services {
@@ -68,6 +69,7 @@ async fn serve(api: UnixListener, metrics: TcpListener, services: Services) -> s
         .route("/v1/policy/drops", get(watch_drops))
         .route("/v1/policy/groups", post(evaluate_multicast))
         .route("/v1/policy/connectivity", get(test_policies))
+        .route("/v1/policy/flows", post(describe_flows))
         .route("/readyz", get(healthy))
         .with_state(services.clone());
     let health = Router::new()
@@ -163,6 +165,14 @@ async fn evaluate_multicast(
         installed.allows(&link, direction, &Connection { from: source, to: group, service })
     });
     Json(MulticastVerdicts { revision, links, allowed: allowed.collect() })
+}
+
+async fn describe_flows(
+    Extract(services): Extract<Services>,
+    Json(query): Json<ControllerQuery>,
+) -> Result<Json<ControllerReport>, StatusCode> {
+    let report = tokio::task::spawn_blocking(move || flows::describe(&services.shared, &query)).await;
+    report.map(Json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 /// Streams drops as newline-delimited JSON until the client disconnects.

@@ -5,6 +5,7 @@ use axum::extract::FromRef;
 use super::Services;
 use super::connectivity::ConnectivityTests;
 use crate::trace;
+use crate::flows::Collector;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
 #[derive(Clone)]
@@ -12,12 +13,14 @@ pub(crate) struct Context {
     pub(crate) services: Services,
     pub(super) connectivity_tests: ConnectivityTests,
     pub(super) trace: trace::Agent,
+    pub(crate) flows: Collector,
 }
 
 impl Context {
     pub(super) fn new(services: Services) -> Self {
         let trace = trace::Agent::new(services.node.clone(), services.dns.clone(), services.policy_controller.clone());
-        Self { services, connectivity_tests: ConnectivityTests::default(), trace }
+        let flows = Collector::start(services.node.clone(), &services.policy_controller);
+        Self { services, connectivity_tests: ConnectivityTests::default(), flows, trace }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Serves the requests of other nodes ([`crate::rpc`]).
 
 use super::context::Context;
-use super::{connectivity, netcheck};
+use super::{connectivity, flows, netcheck};
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
 /// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
@@ -25,6 +25,8 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
             call.serve::<connectivity::Step, _>(|caller, request| connectivity::perform(context, caller, request)).await
         }
         name if name.starts_with(crate::trace::METHOD_PREFIX) => context.trace.serve(call).await,
+        flows::ReadFlows::NAME => call.serve::<flows::ReadFlows, _>(|_, query| flows::serve_page(context, query)).await,
+        flows::ReadMap::NAME => call.serve::<flows::ReadMap, _>(|_, _| flows::serve_map(context)).await,
         _ => Err(Refusal::UnknownMethod),
     }
 }

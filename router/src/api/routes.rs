@@ -20,7 +20,9 @@ use tokio::sync::watch;
 
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
-use super::{Services, connectivity, dns, leases, netcheck, ping, pods, policy, remote, services, streams, takeover};
+use super::{
+    Services, connectivity, dns, flows, leases, netcheck, ping, pods, policy, remote, services, streams, takeover,
+};
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::observe::health::sort_causes_first;
@@ -61,6 +63,8 @@ fn router(context: Context) -> Router {
         .route("/v1/trace", post(super::trace::run))
         .route("/v1/multicast", get(multicast))
         .route("/v1/connectivity", post(connectivity::forward))
+        .route("/v1/flows", post(flows::page))
+        .route("/v1/flows/map", post(flows::map))
         .route("/v1/ipam", get(ipam))
         .route("/v1/ipam/trust", post(trust))
         .route("/v1/ipam/check", get(leases::check))

@@ -9,6 +9,7 @@ use meshwork_api::policy::controller_socket;
 use meshwork_kubernetes::{DiskCache, Health};
 use meshwork_sys::sysctl;
 
+use crate::flows::accounting;
 use crate::runtime_files;
 
 /// Suffixes of the files that the daemon keeps beside its control socket.
@@ -23,6 +24,7 @@ pub(super) fn remove_runtime_files(socket: &Path) {
     if UnixStream::connect(socket).is_ok() {
         return;
     }
+    accounting::restore(&controller_socket(socket));
     let sockets = [socket.to_owned(), controller_socket(socket)].into_iter().filter(|path| is_stale_socket(path));
     for path in sockets
         .chain([Health::sidecar_report(socket)])

@@ -82,6 +82,7 @@ targets!(
     questions,
     dns_answers,
     host_firewall,
+    conntrack,
     netlink,
     counters,
     trace,

@@ -27,13 +27,27 @@ impl Client {
     pub fn watch<A: DeserializeOwned, E: From<ClientError>>(
         &self,
         path: &str,
+        each: impl FnMut(A) -> Result<ControlFlow<()>, E>,
+    ) -> Result<(), E> {
+        self.watch_until(path, None, each)
+    }
+
+    /// Like [`Self::watch`], but also ends successfully at `deadline`.
+    ///
+    /// # Errors
+    /// Any [`ClientError`], or the error of `each`.
+    pub fn watch_until<A: DeserializeOwned, E: From<ClientError>>(
+        &self,
+        path: &str,
+        deadline: Option<Instant>,
         mut each: impl FnMut(A) -> Result<ControlFlow<()>, E>,
     ) -> Result<(), E> {
         let mut lines = self.open(path)?;
         loop {
-            let mut line = Vec::new();
-            let read = (&mut lines).take(MAX_LINE).read_until(b'\n', &mut line);
-            read.map_err(|why| self.unreachable(why))?;
+            let line = match read_line(&mut lines, deadline) {
+                Err(why) if matches!(why.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => return Ok(()),
+                read => read.map_err(|why| self.unreachable(why))?,
+            };
             if line.is_empty() {
                 return Ok(());
             }
@@ -70,6 +84,15 @@ impl Client {
         stream.set_read_timeout(Some(remaining(deadline)?))?;
         Ok(BufReader::new(stream))
     }
+}
+
+fn read_line(lines: &mut BufReader<UnixStream>, deadline: Option<Instant>) -> io::Result<Vec<u8>> {
+    if let Some(deadline) = deadline {
+        lines.get_ref().set_read_timeout(Some(remaining(deadline)?))?;
+    }
+    let mut line = Vec::new();
+    lines.take(MAX_LINE).read_until(b'\n', &mut line)?;
+    Ok(line)
 }
 
 /// Reads up to the empty line.

@@ -1,7 +1,7 @@
 //! The routes of the control API, with their request and response types.
 
 use super::{Document, schema};
-use crate::{check, connectivity, dns, event, health, model, netcheck, policy, service};
+use crate::{check, connectivity, dns, event, flows, health, model, netcheck, policy, service};
 
 pub(super) fn describe(api: &mut Document) {
     api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
@@ -40,6 +40,8 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/connectivity", "Perform a step of a connectivity test on any node")
         .body::<connectivity::TestRequest>()
         .returns::<connectivity::TestResponse>();
+    api.post("/v1/flows", "Read a page of one node's flows").body::<flows::FlowQuery>().returns::<flows::FlowPage>();
+    api.post("/v1/flows/map", "Sum one node's flows by workload").body::<flows::MapQuery>().returns::<flows::NodeMap>();
     api.post("/v1/expose", "Accept connections to the host").returns::<model::Exposure>();
     api.post("/v1/hide", "Reject connections to the host").returns::<model::Exposure>();
 

@@ -9,9 +9,9 @@ use super::netfilter::{Message, NetfilterSocket, Subsystem, attribute, find, nes
 use crate::Result;
 
 /// `IPCTNL_MSG_CT_NEW`, `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`.
-const CONNECTION: u16 = 0;
+pub(super) const CONNECTION: u16 = 0;
 const GET: u16 = 1;
-const DELETE: u16 = 2;
+pub(super) const DELETE: u16 = 2;
 /// `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
@@ -54,14 +54,20 @@ impl TrackedConnection {
 
 /// Lists this namespace's connections that match `wanted`. Those that start or end during the dump may be missing.
 pub fn tracked_connections(wanted: impl Fn(&TrackedConnection) -> bool) -> Result<Vec<TrackedConnection>> {
+    let mut found = Vec::new();
+    dump(|datagram| found.extend(read(datagram).filter(&wanted)))?;
+    Ok(found)
+}
+
+/// Passes each datagram of a dump to `each`.
+pub(super) fn dump(mut each: impl FnMut(&[u8])) -> Result<()> {
     let mut exchange = NetfilterSocket::open("list conntrack entries")?;
     exchange.send_request(Subsystem::Connections.message(GET), [0; 4], NLM_F_DUMP, &[])?;
-    let mut found = Vec::new();
     loop {
         let datagram = exchange.next()?;
-        found.extend(read(&datagram).filter(&wanted));
+        each(&datagram);
         if Message::all(&datagram).any(|message| message.is_last()) {
-            return Ok(found);
+            return Ok(());
         }
     }
 }
@@ -88,7 +94,7 @@ pub(super) fn read(datagram: &[u8]) -> impl Iterator<Item = TrackedConnection> {
     listed.filter_map(|message| connection(&message))
 }
 
-fn connection(message: &Message<'_>) -> Option<TrackedConnection> {
+pub(super) fn connection(message: &Message<'_>) -> Option<TrackedConnection> {
     let (original, reply) = (message.attribute(ORIGINAL)?, message.attribute(REPLY)?);
     let (from, to) = (address(&original, SOURCE)?, address(&reply, SOURCE)?);
     let (of_original, of_reply) = (find(&original, PROTOCOL)?, find(&reply, PROTOCOL)?);

@@ -5,7 +5,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
 use super::{
-    address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace, watch,
+    accounting, address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace, watch,
 };
 
 /// Parses a datagram as every reply type and counts the values.
@@ -44,7 +44,7 @@ pub fn counters(datagram: &[u8]) -> usize {
 /// Parses a datagram as conntrack entries and logged packets and counts them.
 #[must_use]
 pub fn packets(datagram: &[u8]) -> usize {
-    connections::read(datagram).count() + log::read(datagram).count()
+    connections::read(datagram).count() + accounting::read(datagram).count() + log::read(datagram).count()
 }
 
 /// Parses a datagram as nftables trace events of the table `own`.

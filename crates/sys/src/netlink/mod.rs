@@ -4,6 +4,7 @@
 //! request and waits for the acknowledgement. Deletions are idempotent, as are additions where the kernel recognises
 //! duplicates. A dump that a concurrent change interrupts is retried.
 
+mod accounting;
 mod address;
 mod connections;
 #[doc(hidden)]
@@ -32,6 +33,7 @@ use std::net::IpAddr;
 
 use netlink_packet_route::AddressFamily;
 
+pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
 pub use address::InterfaceAddress;
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
 pub use firewall::{FirewallTable, TableFamily, firewall_counters, firewall_generation, firewall_table};

@@ -1,12 +1,15 @@
 //! Netlink messages and firewall listings.
 
-use meshwork_sys::netlink::decoders::{answers, counters as listed, notices};
+use meshwork_sys::netlink::decoders::{answers, counters as listed, notices, packets};
 
 /// A recorded netlink dump with most kinds of devices, routes and nexthops.
 const RECORDED: &[u8] = include_bytes!("../../../../crates/sys/tests/data/listings.bin");
 
 /// A recorded dump of a table with three counters.
 const COUNTED: &[u8] = include_bytes!("../../../../crates/sys/tests/data/counters.bin");
+
+/// A recorded conntrack dump with an open IPv4 connection, and the event of a refused IPv6 connection.
+const TRACKED: &[u8] = include_bytes!("../../../../crates/sys/tests/data/conntrack.bin");
 
 /// The sequence number of everything recorded.
 const SEQUENCE: u32 = 1;
@@ -31,6 +34,19 @@ pub(super) fn netlink_seeds() -> Vec<Vec<u8>> {
     let table = [&name[..], b"meshwrk\0"].concat();
     let end = [28, 0, 0, 0, 15, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 0, 1, 0, 0, 0, 0, 7];
     listings.filter(|seed| seed.len() < 8000).chain([refusal, [&table[..], &end].concat()]).collect()
+}
+
+/// Conntrack entries, the drop log, and the packets in that log.
+pub(super) fn conntrack(bytes: &[u8]) {
+    assert!(packets(bytes) <= bytes.len() / 16, "an entry has a header");
+    if let Some(headers) = meshwork_npc::packet::headers(bytes) {
+        assert_eq!(headers.source_port.is_some(), headers.connection.service.is_some());
+    }
+}
+
+pub(super) fn conntrack_seeds() -> Vec<Vec<u8>> {
+    let syn = vec![0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 32, 0, 2, 10, 32, 0, 3, 0x9c, 0x40, 0, 80];
+    vec![TRACKED.to_vec(), syn]
 }
 
 /// A counter needs a message header and four attribute headers: table, name, data and packets.

@@ -95,6 +95,12 @@ pub const TARGETS: &[Target] = &[
         seeds: kernel::host_firewall_seeds,
         bound: bound(64, FRAME, 4000, 2),
     },
+    Target {
+        name: "conntrack",
+        run: kernel::conntrack,
+        seeds: kernel::conntrack_seeds,
+        bound: bound(64, FRAME, 4000, 1),
+    },
     Target { name: "netlink", run: kernel::netlink, seeds: kernel::netlink_seeds, bound: bound(64, FRAME, 8000, 1) },
     Target { name: "trace", run: kernel::trace, seeds: kernel::trace_seeds, bound: bound(64, FRAME, 4000, 1) },
     Target { name: "counters", run: kernel::counters, seeds: kernel::counter_seeds, bound: bound(64, JSON, 4000, 1) },
