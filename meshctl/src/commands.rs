@@ -61,6 +61,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Ui(arguments) => done(crate::ui::run(global, &client, arguments)),
         Command::Report(arguments) => done(crate::report::run(global, &client, arguments)),
         Command::Connectivity { command } => crate::connectivity::run(global, &client, command),
+        Command::Flows(arguments) => crate::flows::run(global, &client, arguments),
         Command::Multicast => show(global, &client, table::multicast),
         Command::Drain => drain::drain(global, &client),
         Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),
@@ -70,7 +71,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             done(print(global.output, &reclaimed, table::reclaimed))
         }
         Command::Ipam { .. } | Command::Status { topic: Some(Topic::Ipam) } => show(global, &client, table::ipam),
-        Command::Events { watch: true } => events::watch(&client, global.output),
+        Command::Events { watch: true } => events::watch(&client, global),
         Command::Events { watch: false } => done(events::list(&client, global.output)),
         Command::Attach(arguments) => {
             let lease = pods::attach_namespace(&client, arguments)?;
@@ -99,7 +100,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Policy { command: Some(PolicyCommand::Explain(arguments)) } => {
             policy::explain(global, &client, arguments)
         }
-        Command::Policy { command: Some(PolicyCommand::Drops) } => policy::drops(&client, global.output),
+        Command::Policy { command: Some(PolicyCommand::Drops) } => policy::drops(&client, global),
         Command::Policy { command: Some(PolicyCommand::Check { paths, strict }) } => {
             policy::check(global.output, paths, *strict)
         }

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use meshwork_api::client::Client;
 use meshwork_api::event::{Event, EventKind, Events};
 
-use crate::cli::Format;
+use crate::cli::{Format, Global};
 use crate::output::{stream_item, text_to_stdout, to_stdout};
 use crate::table::{self, Width};
 
@@ -17,13 +17,14 @@ pub(crate) fn list(client: &Client, format: Format) -> anyhow::Result<()> {
     text_to_stdout(&(header(format) + &lines?.concat()))
 }
 
-/// Prints the history, then new events until either side closes. Returns false if events were missed.
-pub(crate) fn watch(client: &Client, format: Format) -> anyhow::Result<bool> {
+/// Prints the history, then new events until either side closes or --timeout expires. Returns false if events were missed.
+pub(crate) fn watch(client: &Client, global: &Global) -> anyhow::Result<bool> {
+    let (format, deadline) = (global.output, global.stream_deadline());
     let mut complete = true;
     if to_stdout(&header(format))?.is_break() {
         return Ok(complete);
     }
-    client.watch("/v1/events?watch", |event: Event| -> anyhow::Result<ControlFlow<()>> {
+    client.watch_until("/v1/events?watch", deadline, |event: Event| -> anyhow::Result<ControlFlow<()>> {
         complete &= !matches!(event.happening, EventKind::Missed { .. });
         to_stdout(&line(format, &event)?)
     })?;

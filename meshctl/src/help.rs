@@ -20,6 +20,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "connectivity",
             "trace",
             "events",
+            "flows",
             "map",
             "ui",
             "report",

@@ -10,6 +10,7 @@ mod connectivity;
 mod dns;
 mod drain;
 mod events;
+mod flows;
 mod help;
 mod install;
 mod invite;

@@ -144,10 +144,15 @@ fn format_explanation(Answer { explanation, families, .. }: &Answer, from: &str,
 }
 
 /// Follows dropped packets, one per line.
-pub(crate) fn drops(client: &Client, format: Format) -> anyhow::Result<bool> {
-    client.watch("/v1/policy/drops?watch", |dropped: DroppedPacket| -> anyhow::Result<ControlFlow<()>> {
-        to_stdout(&stream_item(format, &dropped, |dropped, _| line(dropped))?)
-    })?;
+pub(crate) fn drops(client: &Client, global: &Global) -> anyhow::Result<bool> {
+    let (format, deadline) = (global.output, global.stream_deadline());
+    client.watch_until(
+        "/v1/policy/drops?watch",
+        deadline,
+        |dropped: DroppedPacket| -> anyhow::Result<ControlFlow<()>> {
+            to_stdout(&stream_item(format, &dropped, |dropped, _| line(dropped))?)
+        },
+    )?;
     Ok(true)
 }
 

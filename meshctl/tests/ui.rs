@@ -108,6 +108,8 @@ fn data_needs_the_token_of_this_process() {
             header,
         );
     }
+    assert_eq!(ui.send("GET /service-map HTTP/1.1|Host: localhost").0, 403);
+    assert_eq!(ui.authorised("GET /service-map", "").0, 502, "the request reaches the mock, which has no valid peers");
     let (status, page) = ui.send("GET / HTTP/1.1|Host: localhost");
     assert!(status == 200 && page.contains("<title>") && !page.contains(DATA) && !page.contains(&ui.token));
 }

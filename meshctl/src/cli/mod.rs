@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -11,6 +11,7 @@ use meshwork_api::model::DEFAULT_SOCKET;
 use meshwork_npc::names::{self, NameError};
 
 use crate::connectivity::ConnectivityCommand;
+use crate::flows::FlowsArguments;
 use crate::help::{self, examples};
 use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
@@ -59,6 +60,11 @@ impl Global {
     /// The timeout in seconds of a subcommand with its own default.
     pub(crate) fn timeout_or(&self, default: u32) -> u32 {
         self.timeout.unwrap_or(default)
+    }
+
+    /// When a stream that starts now ends. Without --timeout it runs until interrupted.
+    pub(crate) fn stream_deadline(&self) -> Option<Instant> {
+        self.explicit_timeout().map(|timeout| Instant::now() + timeout)
     }
 
     /// The timeout of a subcommand that waits for a condition.
@@ -196,10 +202,14 @@ pub(crate) enum Command {
     /// Times are in the local time zone. `-o wide` adds milliseconds, the UTC offset and the daemon's uptime.
     #[command(after_help = examples(&["events --watch -o json"]))]
     Events {
-        /// Follow new events until interrupted
+        /// Follow new events until interrupted or until --timeout
         #[arg(short, long, alias = "follow", short_alias = 'f')]
         watch: bool,
     },
+    /// Show the allowed and dropped connections of pods
+    ///
+    /// A node collects flows only while it is being read. Exits with 1 if a node cannot be read.
+    Flows(FlowsArguments),
     /// Attach a container or network namespace to the mesh
     #[command(after_help = examples(&["attach web", "attach netns:db --namespace shop --pod db --label app=db"]))]
     Attach(AttachArgs),
@@ -453,6 +463,8 @@ pub(crate) enum PolicyCommand {
         strict: bool,
     },
     /// Follow a sample of the packets that policies drop on this node
+    ///
+    /// Runs until interrupted or until --timeout.
     Drops,
 }
 

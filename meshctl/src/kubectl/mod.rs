@@ -3,6 +3,7 @@
 //! The binary acts as this plugin when it is invoked as `kubectl-meshwork`. It uses `kubectl exec` to reach each node's
 //! pod.
 
+mod flows;
 mod install;
 mod report;
 mod ui;
@@ -91,6 +92,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         (cli::Command::Report(arguments), _) => report::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
+        (cli::Command::Flows(arguments), _) => flows::run(&invocation, arguments),
         // One node directs the test on all others.
         (cli::Command::Connectivity { .. }, None) => run_on_one(&invocation),
         // Any node can create the invitation or run the trace.
@@ -134,7 +136,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("connectivity" | "report" | "trace" | "ui") => Ok(invocation),
+            Some("connectivity" | "flows" | "report" | "trace" | "ui") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }

@@ -6,6 +6,7 @@ mod check;
 mod clusters;
 mod dns;
 pub(crate) mod events;
+pub(crate) mod flows;
 mod ipam;
 mod links;
 mod multicast;

@@ -17,6 +17,8 @@ const FILES: &[(&str, &str)] = embed![
     "/page/layout.js",
     "/page/main.js",
     "/page/model.js",
+    "/page/service-layout.js",
+    "/page/service-map.js",
     "/page/summary.js",
     "/page/tables.js",
     "/vendor/cytoscape.esm.min.mjs",

@@ -1,6 +1,6 @@
 //! `meshctl ui`: serves the page in `meshctl/ui` on loopback.
 //!
-//! The browser can fetch only embedded files and one [`snapshot`]. No part of a request reaches the daemon.
+//! The browser can fetch only embedded files, one [`snapshot`] and the service map. No part of a request reaches the daemon.
 
 mod assets;
 mod routes;
@@ -19,6 +19,7 @@ use serde::Serialize;
 use self::routes::Site;
 pub(crate) use self::snapshot::{Cache, MAX_SNAPSHOT_BYTES};
 use crate::cli::Global;
+use crate::flows;
 use crate::output::{print, text_to_stdout};
 
 /// Shorter than the page's polling interval, so that one tab always gets fresh data.
@@ -44,12 +45,18 @@ pub(crate) fn run(global: &Global, client: &Client, arguments: &UiArguments) -> 
     if arguments.snapshot {
         return text_to_stdout(&snapshot::take(client)?);
     }
-    let client = client.clone();
-    serve(global, arguments, Cache::new(CACHE_LIFETIME, move || snapshot::take(&client))?)
+    let (client, for_map) = (client.clone(), client.clone());
+    let service_map = Cache::lazy(CACHE_LIFETIME, move || flows::map::take(&for_map));
+    serve(global, arguments, Cache::new(CACHE_LIFETIME, move || snapshot::take(&client))?, service_map)
 }
 
 /// Prints the page's address and serves it until the process is interrupted.
-pub(crate) fn serve(global: &Global, arguments: &UiArguments, cache: Cache) -> anyhow::Result<()> {
+pub(crate) fn serve(
+    global: &Global,
+    arguments: &UiArguments,
+    snapshot: Cache,
+    service_map: Cache,
+) -> anyhow::Result<()> {
     let port = arguments.port.unwrap_or_default();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .map_err(|error| anyhow!("cannot listen on 127.0.0.1:{port}: {error}; set a different --port"))?;
@@ -62,5 +69,5 @@ pub(crate) fn serve(global: &Global, arguments: &UiArguments, cache: Cache) -> a
     anstream::eprintln!(
         "Open this address in a browser. Anyone with its token can view the mesh. Press Ctrl-C to stop."
     );
-    server::run(listener, Site::new(&token, cache)).context("cannot serve the page")
+    server::run(listener, Site::new(&token, snapshot, service_map)).context("cannot serve the page")
 }

@@ -1,6 +1,6 @@
 //! Decides the response to a request.
 //!
-//! The token keeps other local users and other sites from reading the snapshot. The embedded files hold no data and need
+//! The token keeps other local users and other sites from reading the data. The embedded files hold no data and need
 //! none, because the browser must load the script before it can present the token.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -28,14 +28,16 @@ const HEADERS: [(&str, &str); 7] = [
 pub(super) struct Site {
     /// The expected `Authorization` header.
     authorization: String,
-    cache: Cache,
+    snapshot: Cache,
+    /// Reading it makes the nodes collect flows.
+    service_map: Cache,
 }
 
 type Refusal = (StatusCode, &'static str);
 
 impl Site {
-    pub(super) fn new(token: &str, cache: Cache) -> Self {
-        Self { authorization: format!("Bearer {token}"), cache }
+    pub(super) fn new(token: &str, snapshot: Cache, service_map: Cache) -> Self {
+        Self { authorization: format!("Bearer {token}"), snapshot, service_map }
     }
 
     pub(super) async fn respond(&self, request: Request<Incoming>) -> Response<String> {
@@ -53,11 +55,14 @@ impl Site {
         if !request.body().is_end_stream() {
             return Err((StatusCode::PAYLOAD_TOO_LARGE, "a request must not have a body"));
         }
-        if request.uri().path() != "/snapshot" {
-            let (media_type, content) =
-                assets::find(request.uri().path()).ok_or((StatusCode::NOT_FOUND, "not found"))?;
-            return Ok(response(StatusCode::OK, media_type, content.to_owned()));
-        }
+        let cache = match request.uri().path() {
+            "/snapshot" => &self.snapshot,
+            "/service-map" => &self.service_map,
+            path => {
+                let (media_type, content) = assets::find(path).ok_or((StatusCode::NOT_FOUND, "not found"))?;
+                return Ok(response(StatusCode::OK, media_type, content.to_owned()));
+            }
+        };
         let presented = request.headers().get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
         if verify_slices_are_equal(presented, self.authorization.as_bytes()).is_err() {
             return Err((
@@ -65,7 +70,7 @@ impl Site {
                 "the token is missing or wrong; open the address that meshctl ui printed",
             ));
         }
-        Ok(match self.cache.get().await {
+        Ok(match cache.get().await {
             Ok(snapshot) => response(StatusCode::OK, "application/json", snapshot),
             Err(message) => error(StatusCode::BAD_GATEWAY, message),
         })

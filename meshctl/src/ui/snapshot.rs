@@ -48,7 +48,7 @@ pub(crate) struct Cache(Arc<Mutex<Entry>>);
 struct Entry {
     take: Box<dyn FnMut() -> anyhow::Result<String> + Send>,
     lifetime: Duration,
-    taken_at: Instant,
+    taken_at: Option<Instant>,
     result: Result<String, String>,
 }
 
@@ -59,7 +59,13 @@ impl Cache {
         mut take: impl FnMut() -> anyhow::Result<String> + Send + 'static,
     ) -> anyhow::Result<Self> {
         let result = Ok(take()?);
-        Ok(Self(Arc::new(Mutex::new(Entry { take: Box::new(take), lifetime, taken_at: Instant::now(), result }))))
+        let taken_at = Some(Instant::now());
+        Ok(Self(Arc::new(Mutex::new(Entry { take: Box::new(take), lifetime, taken_at, result }))))
+    }
+
+    /// Takes no snapshot until one is requested.
+    pub(crate) fn lazy(lifetime: Duration, take: impl FnMut() -> anyhow::Result<String> + Send + 'static) -> Self {
+        Self(Arc::new(Mutex::new(Entry { take: Box::new(take), lifetime, taken_at: None, result: Ok(String::new()) })))
     }
 
     /// A recent snapshot, or the message of the error that prevented it.
@@ -67,9 +73,9 @@ impl Cache {
         // The thread owns the lock, so a cancelled request cannot start a second snapshot.
         let mut entry = Arc::clone(&self.0).lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
-            if entry.taken_at.elapsed() >= entry.lifetime {
+            if entry.taken_at.is_none_or(|taken_at| taken_at.elapsed() >= entry.lifetime) {
                 entry.result = (entry.take)().map_err(|error| format!("{error:#}"));
-                entry.taken_at = Instant::now();
+                entry.taken_at = Some(Instant::now());
             }
             entry.result.clone()
         });

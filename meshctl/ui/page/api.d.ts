@@ -3,7 +3,7 @@
 export interface Snapshot {
   sections: {
     status: Status;
-    peers: { peers: Peer[] };
+    peers: { api: number; peers: Peer[] };
     health?: { steps: { what: string; good: boolean; found: string }[] };
     links?: { links: Link[] };
     paths?: { paths: Path[] };
@@ -34,6 +34,7 @@ export interface Peer {
   endpoints: string[];
   overlay: string[];
   age_s: number;
+  incarnation: number;
   version: string;
   refused?: string;
 }
@@ -95,4 +96,30 @@ export interface MeshEvent {
   kind: string;
   subject: string;
   reason: string;
+}
+
+/** `/service-map`, which meshctl combines from each node's `/v1/flows/map`. */
+export interface ServiceMapData {
+  edges: MapEdge[];
+  nodes: number;
+  nodes_read: number;
+  notices: string[];
+}
+
+export interface MapEdge {
+  source: Workload;
+  destination: Workload;
+  protocol: string;
+  port: number | null;
+  outcome: "allowed" | "no_reply" | "refused" | "dropped";
+  flows: number;
+  bytes: number;
+  policies: string[];
+}
+
+export interface Workload {
+  kind: "pods" | "node" | "address";
+  cluster?: string;
+  namespace?: string;
+  name: string;
 }

@@ -138,7 +138,7 @@ export class Graph {
  * Keeps the end, where generated host names differ.
  * @type {(name: string, limit: number) => string}
  */
-const shorten = (name, limit) => (name.length > limit ? `${name.slice(0, 5)}…${name.slice(6 - limit)}` : name);
+export const shorten = (name, limit) => (name.length > limit ? `${name.slice(0, 5)}…${name.slice(6 - limit)}` : name);
 
 /**
  * @param {string} name

@@ -29,12 +29,13 @@ after(() => browser.close());
  * token.
  * @param {import("node:test").TestContext} test
  * @param {import("./mock.js").Sections} sections
+ * @param {import("./mock.js").Flows} [flows]
  */
-export async function open(test, sections) {
+export async function open(test, sections, flows) {
   assert(MESHCTL, "set MESHCTL to the path of the binary, or run `make test-ui`");
   const directory = await mkdtemp(join(tmpdir(), "meshwork-ui-"));
   const socket = join(directory, "socket");
-  const daemon = await serve(socket, sections);
+  const daemon = await serve(socket, sections, flows);
   const meshctl = spawn(MESHCTL, ["--socket", socket, "ui"], { stdio: ["ignore", "pipe", "ignore"] });
   const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
   test.after(async () => {
@@ -67,7 +68,7 @@ export async function open(test, sections) {
  * @param {string} selector
  */
 export function drawn(page, selector) {
-  return page.locator("#graph").evaluate((container, wanted) => {
+  return page.locator(":is(#graph, #service-map):visible").evaluate((container, wanted) => {
     /** @type {import("cytoscape").Core} */
     const cy = Reflect.get(container, "_cyreg").cy;
     return cy.$(wanted).map((one) => ({

@@ -2,10 +2,16 @@
 
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
 
 /** @import { Path, Peer, Snapshot } from "../page/api.js" */
 
 /** @typedef {Required<Snapshot["sections"]>} Sections */
+
+/**
+ * Answers `/v1/flows/map` for a node ID, which is null for the local node.
+ * @typedef {(node: string | null) => { edges: object[] } | { error: object }} Flows
+ */
 
 /** @type {(index: number) => string} */
 export const peerId = (index) => (index + 1).toString(16).padStart(8, "0").repeat(4);
@@ -30,6 +36,7 @@ export function simulate(size, clusters) {
     endpoints: [endpoint(index)],
     overlay: [`${subnet(index)}.1`],
     age_s: 5400,
+    incarnation: 1,
     version: "0.1.0",
   }));
   /** @type {Path[]} */
@@ -70,7 +77,7 @@ export function simulate(size, clusters) {
       drops: {},
     },
     health: { steps: [{ what: "pod to node", good: true, found: "the node answers" }] },
-    peers: { peers },
+    peers: { api: 1, peers },
     paths: { paths },
     links: { links },
     ipam: {
@@ -90,9 +97,15 @@ export function simulate(size, clusters) {
  * Serves `sections` on a Unix socket. Later changes to the object are served too.
  * @param {string} socket
  * @param {Sections} sections
+ * @param {Flows} [flows]
  */
-export async function serve(socket, sections) {
-  const server = createServer((request, response) => {
+export async function serve(socket, sections, flows) {
+  const server = createServer(async (request, response) => {
+    if (flows && request.url === "/v1/flows/map") {
+      const answer = flows(/** @type {{ node: string | null }} */ (await json(request)).node);
+      response.statusCode = "error" in answer ? 403 : 200;
+      return void response.end(JSON.stringify(answer));
+    }
     const section = Object.entries(sections).find(([name]) => request.url === `/v1/${name}`);
     response.statusCode = section ? 200 : 404;
     response.end(JSON.stringify(section?.[1] ?? {}));

@@ -185,6 +185,100 @@ test("draws every path up to 24 nodes, and then only the selected one", async (t
   assert.deepEqual(problems, []);
 });
 
+/**
+ * An edge as one node reports it. Ends are CLUSTER/NAMESPACE/NAME or an address.
+ * @param {string} from
+ * @param {string} to
+ * @param {number} port
+ * @param {object} fields
+ */
+function edge(from, to, port, fields = {}, bytes = 2048) {
+  const workload = (/** @type {string} */ end) => {
+    const [cluster, namespace, ...name] = end.split("/");
+    return namespace ? { kind: "pods", cluster, namespace, name: name.join("/") } : { kind: "address", name: end };
+  };
+  const totals = { at_source: { flows: 1, bytes }, at_destination: { flows: 1, bytes } };
+  return { source: workload(from), destination: workload(to), protocol: "tcp", port, outcome: "allowed", ...totals, ...fields };
+}
+
+test("the service map combines the nodes' flows, and reads them only while it is open", async (t) => {
+  const none = { flows: 0, bytes: 0 };
+  const edges = [
+    edge("198.51.100.7", "east/shop/web", 443, {}, 8e6),
+    edge("east/shop/web", "east/shop/api", 8080, {}, 3e6),
+    edge("east/shop/web", "east/shop/cache", 6379),
+    edge("east/shop/web", "east/shop/cache", 6380, { outcome: "refused" }),
+    edge("east/shop/api", "west/data/db", 5432, { at_destination: none }, 5 << 20),
+    edge("east/jobs/report", "west/data/db", 5432, { outcome: "no_reply", at_destination: none }),
+    edge("east/shop/api", "203.0.113.9", 443),
+  ];
+  const remote = [
+    edge("east/shop/api", "west/data/db", 5432, { at_source: none, policies: ["data/db"] }, 5 << 20),
+    edge("east/jobs/report", "west/data/db", 5432, { outcome: "dropped", policies: ["data/db"] }, 180),
+    edge("west/data/db", "west/data/db", 2380),
+  ];
+  const refusal = { error: { code: "forbidden", message: "node-2 refused the request", hint: "" } };
+  let requests = 0;
+  const { page, problems } = await open(t, simulate(3, ["east", "west", "edge"]), (node) => {
+    requests++;
+    return node === null ? { edges } : node === peerId(1) ? { edges: remote, lost: { flows: 12 } } : refusal;
+  });
+  const refreshes = async () => {
+    for (let round = 0; round < 2; round++) await page.waitForResponse("**/snapshot");
+  };
+  await refreshes();
+  assert.equal(requests, 0);
+
+  await press(page, "Service map");
+  await page.getByText("2 of 3 nodes").waitFor();
+  const panel = await page.locator("#details").innerText();
+  for (const text of ["node-2 refused the request", "node-1: not shown: 12 flows", "5432/tcp, 1 flow, dropped by data/db"]) {
+    assert(panel.includes(text), `${text} in ${panel}`);
+  }
+  assert.equal((await drawn(page, "node")).length, 7);
+  assert((await labels(page, "edge.good")).includes("5432/tcp · 5.0 MiB"), "both ends report it, and it counts once");
+  assert.deepEqual(await labels(page, "edge.bad"), ["5432/tcp · dropped"]);
+  assert.deepEqual(await labels(page, "edge.warn"), ["6380/tcp · refused"], "the drop explains the unanswered attempts");
+  await screenshot(page, "service map");
+
+  const [db] = await drawn(page, 'node[label ^= "db"]');
+  await page.locator("#service-map").click({ position: db?.at });
+  await page.locator("#details h2").getByText("west/data/db").waitFor();
+  assert.equal(await page.locator("#details li").count(), 3);
+  edges.push(edge("east/shop/cache", "west/data/db", 5432));
+  await page.locator("#details li").nth(3).waitFor();
+
+  await page.locator(`#table [data-peer="${peerId(1)}"]`).click();
+  await page.locator("#details h2").getByText("node-1").waitFor();
+  await refreshes();
+  const before = requests;
+  await refreshes();
+  assert(before > 0 && requests === before);
+  await clickNode(page, "node-2");
+  assert.deepEqual(problems, []);
+});
+
+test("the service map is bounded, and its names stay text", async (t) => {
+  const hostile = `<img src=x onerror="document.title='owned'"><script>alert(1)</script>"]#{`;
+  const edges = Array.from({ length: 600 }, (_, index) => edge(`a/n/client-${index % 40}`, `a/n/server-${index % 37}`, 1 + index));
+  edges.push(edge(`a/n/${hostile}`, "a/n/server-1", 80, { outcome: "dropped", policies: [hostile] }, 1));
+  const asked = new Set();
+  const { page, problems } = await open(t, simulate(300, ["a"]), (node) => {
+    asked.add(node);
+    return node === null ? { edges } : { edges: [], warnings: [hostile] };
+  });
+  await press(page, "Service map");
+  await page.getByText("128 of 300 nodes").waitFor();
+  assert.deepEqual([(await drawn(page, "node")).length <= 60, (await drawn(page, "edge")).length, asked.size], [true, 150, 128]);
+  const panel = await page.locator("#details").innerText();
+  for (const text of ["the 451 smallest edges", `a/n/${hostile} →`, `dropped by ${hostile}`, `node-1: ${hostile}`]) {
+    assert(panel.includes(text), text);
+  }
+  assert.equal(await page.locator("img, script").count(), 2, "only the logo and the page's script");
+  await screenshot(page, "large service map");
+  assert.deepEqual(problems, []);
+});
+
 test("the tunnel still reports idle paths in the words that the page knows", async () => {
   const read = (/** @type {string} */ name) => readFile(new URL(`../../../crates/tunnel/src/proto/${name}`, import.meta.url), "utf8");
   const source = (await read("mod.rs")) + (await read("peer_state.rs"));

@@ -11,6 +11,7 @@ mod bad_input;
 mod changes;
 mod clusters;
 mod first_packet;
+mod flows;
 mod flush;
 mod health;
 mod manifests;
