@@ -1,6 +1,7 @@
 //! Benchmarks. [`run`] compares Meshwork with other tunnels, and each submodule measures one feature.
 
 pub mod churn;
+pub mod flows;
 pub mod leases;
 pub mod multicast;
 mod overhead;

@@ -28,7 +28,7 @@ const PINGS: u32 = 400;
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Targets, relative to the result without the feature.
-const THROUGHPUT: f64 = 0.95;
+pub(super) const THROUGHPUT: f64 = 0.95;
 const CONNECTIONS: f64 = 0.9;
 
 /// One measurement.

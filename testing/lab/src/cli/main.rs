@@ -249,6 +249,8 @@ enum Command {
     },
     /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
     BenchLoad(bench::load::Options),
+    /// Benchmark throughput with and without flow collection.
+    BenchFlows(bench::flows::Options),
     /// Install the baseline tunnels for `bench` as the current user.
     #[command(alias = "rivals")]
     Baselines {
@@ -365,6 +367,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
             let (rounds, results) = (rounds.into(), results.as_deref());
             done(bench::run(&bench::Plan { name: &name, rounds, parts: &parts, cache: &cache, results }))
         }
+        Command::BenchFlows(options) => Ok(exit_code(bench::flows::run(&options)?)),
         Command::BenchLoad(options) => done(bench::load::run(&options)),
         // The caller handles these.
         Command::KeepNamespaces | Command::Wire { .. } | Command::Baselines { .. } => Ok(ExitCode::FAILURE),
