@@ -4,8 +4,8 @@ use axum::extract::FromRef;
 
 use super::Services;
 use super::connectivity::ConnectivityTests;
-use crate::trace;
 use crate::flows::Collector;
+use crate::trace;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
 #[derive(Clone)]

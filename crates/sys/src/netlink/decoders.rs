@@ -5,7 +5,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
 use super::{
-    accounting, address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace, watch,
+    accounting, address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace,
+    watch,
 };
 
 /// Parses a datagram as every reply type and counts the values.

@@ -4,6 +4,7 @@
 mod cluster;
 mod conformance;
 mod delivery;
+mod diagnostics;
 mod images;
 mod kubeadm;
 mod node;
@@ -54,6 +55,7 @@ fn one_manifest_installs_the_network_and_another_removes_it() {
         took("the same until each reached the others by address and name", started_at.elapsed());
         println!("{}", reported.join().unwrap());
     });
+    diagnostics::find_faults_and_nothing_else(&cluster);
     kubeadm::stop_coredns(&cluster);
     services::are_reached_from_outside(&cluster, &lab);
     let reported = cluster.shell(&ask);
