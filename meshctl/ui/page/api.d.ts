@@ -6,7 +6,7 @@ export interface Snapshot {
     peers: { api: number; peers: Peer[] };
     health?: { steps: { what: string; good: boolean; found: string }[] };
     links?: { links: Link[] };
-    paths?: { paths: Path[] };
+    paths?: { paths: Path[]; idle?: string[] };
     ipam?: { peers: Owner[]; leases: Lease[] };
     services?: { services: Service[] };
     events?: { events: MeshEvent[] };
@@ -49,6 +49,8 @@ export interface Path {
   kind: "direct" | "relay" | "vxlan";
   encrypted: boolean;
   up: boolean;
+  /** Added by the page: there is no session, because there is no traffic. */
+  idle?: boolean;
   endpoint: string | null;
   via: string[];
   mtu: number;

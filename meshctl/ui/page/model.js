@@ -28,9 +28,6 @@
 /** A single lost probe does not mark a path. */
 const LOSSY = 0.05;
 
-/** Large meshes open sessions on demand. The API tells such a path from a broken one only by its reason. */
-export const IDLE_REASONS = ["no traffic yet", "session expired"];
-
 const COLLATOR = new Intl.Collator("en", { numeric: true });
 
 /**
@@ -38,7 +35,8 @@ const COLLATOR = new Intl.Collator("en", { numeric: true });
  * @returns {Mesh}
  */
 export function join(sections) {
-  const paths = new Map(sections.paths?.paths.map((path) => [path.peer, path]));
+  const idle = new Set(sections.paths?.idle);
+  const paths = new Map(sections.paths?.paths.map((path) => [path.peer, { ...path, idle: idle.has(path.peer) }]));
   const owners = new Map(sections.ipam?.peers.map((owner) => [owner.id, owner]));
   const peers = [...sections.peers.peers].sort(
     (a, b) => COLLATOR.compare(a.cluster, b.cluster) || COLLATOR.compare(a.nickname, b.nickname),
@@ -71,12 +69,9 @@ function classify(peer, path, { status }) {
   if (peer.refused) return ["refused", "bad"];
   if (peer.state === "dead") return ["dead", "bad"];
   if (peer.state === "suspect") return ["suspect", "warn"];
-  if (path && !path.up && !isIdle(path)) return ["no path", "bad"];
+  if (path && !path.up && !path.idle) return ["no path", "bad"];
   return path?.up && (path.loss ?? 0) >= LOSSY ? ["lossy", "warn"] : ["alive", "good"];
 }
-
-/** @type {(path: Path) => boolean} */
-export const isIdle = (path) => !path.up && IDLE_REASONS.some((reason) => path.reason.startsWith(reason));
 
 /** @type {(node: MeshNode) => boolean} */
 export const hasProblem = (node) => node.health === "bad" || node.health === "warn";
@@ -93,7 +88,7 @@ export const via = (mesh, relays) => `via ${relays.map((id) => nameOf(mesh, id))
  * @returns {{ text: string, tone: Tone }}
  */
 export function route(mesh, path) {
-  if (!path.up) return isIdle(path) ? { text: "idle", tone: "idle" } : { text: "down", tone: "bad" };
+  if (!path.up) return path.idle ? { text: "idle", tone: "idle" } : { text: "down", tone: "bad" };
   return { text: path.kind === "relay" ? `relay ${via(mesh, path.via)}` : path.kind, tone: path.kind };
 }
 

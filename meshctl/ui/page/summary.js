@@ -2,7 +2,7 @@
 
 import { element, span } from "./dom.js";
 import { count, number, percent } from "./format.js";
-import { clusters, isIdle } from "./model.js";
+import { clusters } from "./model.js";
 
 /** @import { Mesh } from "./model.js" */
 
@@ -22,7 +22,7 @@ export function tiles(mesh) {
   const nodes = [...grouped.values()].flat();
   const alive = nodes.filter(({ peer }) => peer.state === "alive" && !peer.refused).length;
   const all = nodes.flatMap(({ path }) => path ?? []);
-  const paths = all.filter((path) => !isIdle(path));
+  const paths = all.filter((path) => !path.idle);
   const up = paths.filter((path) => path.up);
   const kinds = [["direct", "direct"], ["relay", "relayed"], ["vxlan", "VXLAN"]].flatMap(([kind, word]) => {
     const total = up.filter((path) => path.kind === kind).length;

@@ -78,7 +78,7 @@ export function simulate(size, clusters) {
     },
     health: { steps: [{ what: "pod to node", good: true, found: "the node answers" }] },
     peers: { api: 1, peers },
-    paths: { paths },
+    paths: { paths, idle: paths.filter((path) => !path.up).map((path) => path.peer) },
     links: { links },
     ipam: {
       peers: peers.map(({ id, nickname, state }, index) => ({ id, nickname, state, owned: 256, share: 1 / size, parts: [`${subnet(index)}.0/24`] })),

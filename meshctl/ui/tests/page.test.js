@@ -1,9 +1,7 @@
 /** The page of `meshctl ui` in a browser. */
 
 import assert from "node:assert/strict";
-import { readFile } from "node:fs/promises";
 import { test } from "node:test";
-import { IDLE_REASONS } from "../page/model.js";
 import { clickNode, drawn, open, screenshot } from "./browser.js";
 import { peerId, simulate } from "./mock.js";
 
@@ -277,10 +275,4 @@ test("the service map is bounded, and its names stay text", async (t) => {
   assert.equal(await page.locator("img, script").count(), 2, "only the logo and the page's script");
   await screenshot(page, "large service map");
   assert.deepEqual(problems, []);
-});
-
-test("the tunnel still reports idle paths in the words that the page knows", async () => {
-  const read = (/** @type {string} */ name) => readFile(new URL(`../../../crates/tunnel/src/proto/${name}`, import.meta.url), "utf8");
-  const source = (await read("mod.rs")) + (await read("peer_state.rs"));
-  for (const reason of IDLE_REASONS) assert(source.includes(`"${reason}"`), reason);
 });
