@@ -2,6 +2,7 @@
 
 mod arguments;
 mod fan_out;
+mod listing;
 pub(crate) mod map;
 mod merge;
 mod nodes;
@@ -14,10 +15,11 @@ use std::{io, process, thread};
 
 use jiff::tz::TimeZone;
 use meshwork_api::client::Client;
-use meshwork_api::flows::{Flow, FlowFilter, FlowQuery, Losses, Verdict};
+use meshwork_api::flows::{Flow, FlowFilter, FlowQuery, Losses};
 use serde::Serialize;
 
 pub(crate) use self::arguments::FlowsArguments;
+use self::listing::Listing;
 pub(crate) use self::merge::ObservedFlow;
 use self::nodes::{Node, Selection};
 use self::reader::{Batch, Failure, Reader};
@@ -26,9 +28,6 @@ use crate::output::{stream_item, text_to_stdout, to_stdout};
 use crate::table::Width;
 use crate::table::flows::Layout;
 use crate::units::{count, sanitize};
-
-/// Bounds the memory of a listing, which is sorted and merged before it is printed.
-const MAX_LISTED: usize = 100_000;
 
 /// One line of JSON output.
 #[derive(Debug, Serialize)]
@@ -80,20 +79,17 @@ fn list(
     deadline: Instant,
     output: &Output,
 ) -> anyhow::Result<bool> {
-    // A connection that one node allows is only known to be allowed after the other node's drops are merged in.
-    let verdict = filter.verdict.filter(|verdict| *verdict == Verdict::Dropped);
-    let query = FlowQuery { filter: FlowFilter { verdict, ..filter.clone() }, ..FlowQuery::default() };
+    let query = FlowQuery { filter: filter.clone(), for_merge: true, ..FlowQuery::default() };
     let mut unfinished: BTreeMap<usize, Option<Failure>> = (0..nodes.len()).map(|index| (index, None)).collect();
-    let (mut flows, mut losses, mut warnings) = (Vec::new(), vec![Losses::default(); nodes.len()], Vec::new());
+    let (mut listing, mut losses, mut warnings) =
+        (Listing::default(), vec![Losses::default(); nodes.len()], Vec::new());
     for Batch { node, result } in read(client, nodes, &query, Some(deadline))? {
         match result {
             Err(failure) if nodes.len() == 1 => return Err(failure.into_error()),
             Err(failure) => drop(unfinished.insert(node, Some(failure))),
-            Ok(mut page) => {
-                let excess = page.flows.len().saturating_sub(MAX_LISTED - flows.len());
+            Ok(page) => {
                 losses[node].add(page.lost);
-                losses[node].add(Losses { flows: excess as u64, ..Losses::default() });
-                flows.extend(page.flows.drain(excess..).map(|flow| observed(&nodes[node], flow)));
+                listing.add(node, page.flows.into_iter().map(|flow| observed(&nodes[node], flow)));
                 warnings.extend(page.warnings.into_iter().map(|warning| (node, warning)));
                 if !page.more {
                     unfinished.remove(&node);
@@ -101,9 +97,8 @@ fn list(
             }
         }
     }
-    let mut flows = merge::merge(flows);
-    flows.retain(|observed| filter.verdict.is_none_or(|verdict| verdict == observed.flow.verdict));
-    output.table(&flows)?;
+    warnings.extend(listing.warnings());
+    output.table(&listing.finish(filter))?;
     let losses = nodes.iter().zip(losses).filter(|(_, lost)| !lost.is_empty());
     let failures = unfinished.iter().map(|(node, failure)| {
         let late = || "timed out before all flows were read; add filters or raise --timeout".to_owned();

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 use meshwork_api::flows::PolicyDecision;
 use meshwork_api::flows::controller::{ControllerQuery, ControllerReport, LoggedDrop, MAX_CONNECTIONS, Target};
 use meshwork_npc::packet::{self, Headers};
-use meshwork_npc::{Connection, DirectionVerdict, EvaluationMode, decide};
+use meshwork_npc::{Connection, DirectionVerdict, EvaluationMode, decide, script};
+use meshwork_sys::netlink::firewall_counters;
 
 use super::{Shared, report};
 
@@ -57,7 +58,8 @@ fn unix_time() -> Duration {
 
 /// Answers `POST /v1/policy/flows`.
 pub(super) fn describe(shared: &Shared, query: &ControllerQuery) -> ControllerReport {
-    let dropped_packets = report::dropped(&report::counters()).into_values().sum();
+    let dropped_packets =
+        firewall_counters(script::TABLE).ok().map(|counters| report::dropped(&counters).into_values().sum());
     let (drops, local) = {
         let state = shared.lock();
         let local: HashSet<IpAddr> = state.links.values().flat_map(|pod| pod.addresses.iter().copied()).collect();

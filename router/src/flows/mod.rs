@@ -6,11 +6,13 @@
 //! - [`session`]: the sources, and how often they are polled
 //! - [`table`]: the bounded table of flows (sans-I/O)
 //! - [`directory`]: pod names by address
+//! - [`decisions`]: batches of policy queries
 //! - [`drop_losses`]: drops that the log omitted
 //! - [`map`]: sums by workload
 //! - [`accounting`]: the sysctl for byte counters
 
 pub(crate) mod accounting;
+mod decisions;
 mod directory;
 mod drop_losses;
 mod map;

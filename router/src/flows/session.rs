@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::flows::controller::{ControllerQuery, ControllerReport, MAX_CONNECTIONS, Target};
+use meshwork_api::flows::controller::{ControllerQuery, ControllerReport, Target};
 use meshwork_api::flows::{FlowPage, FlowQuery, Losses, NodeMap, clip};
 use meshwork_sys::netlink::{AccountedConnection, EndedConnections, visit_connections};
 use meshwork_wire::PeerId;
@@ -16,7 +16,7 @@ use super::accounting::Accounting;
 use super::directory::Directory;
 use super::drop_losses::DropLosses;
 use super::table::{Now, Observation, Table};
-use super::{FlowError, map};
+use super::{FlowError, decisions, map};
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::events::Watcher;
 use crate::observe::events::history::Since;
@@ -25,6 +25,9 @@ use crate::observe::events::history::Since;
 const MAX_DUMP_PAUSE: Duration = Duration::from_secs(10);
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// No further batch of policy queries starts after this long, because a reader waits for the refresh.
+const DECISION_BUDGET: Duration = Duration::from_secs(1);
 
 const MAX_WARNING_BYTES: usize = 300;
 
@@ -111,6 +114,11 @@ impl Session {
         self.poll_pods()?;
         self.poll_conntrack(now, freshness)?;
         self.poll_controller(now);
+        if let earlier @ 1.. = self.drop_losses.earlier() {
+            self.warn(&format!(
+                "not shown: {earlier} of the packets dropped before collection started (log limits, or older than two minutes)"
+            ));
+        }
         self.table.publish_counters(now);
         self.refreshed_at = Some(Instant::now());
         Ok(())
@@ -171,10 +179,16 @@ impl Session {
     }
 
     fn poll_controller(&mut self, now: Now) {
-        let query = ControllerQuery { after: self.last_drop, connections: self.table.undecided(MAX_CONNECTIONS) };
-        match self.controller.post::<_, ControllerReport>("/v1/policy/flows", &query) {
+        let targets = self.table.undecided();
+        let send = |query: &ControllerQuery| self.controller.post::<_, ControllerReport>("/v1/policy/flows", query);
+        match decisions::request(self.last_drop, &targets, Instant::now() + DECISION_BUDGET, send) {
             Ok(ControllerReport { dropped_packets, drops, decisions }) => {
-                self.table.decide(now, &query.connections.into_iter().zip(decisions).collect());
+                if decisions.len() < targets.len() {
+                    self.warn(
+                        "some allowed flows lack their policies: mesh-npc has not evaluated them yet; list again",
+                    );
+                }
+                self.table.decide(now, &targets.into_iter().zip(decisions).collect());
                 self.drop_losses.update(dropped_packets, drops.len());
                 for logged in drops {
                     self.last_drop = logged.sequence;

@@ -34,8 +34,8 @@ pub struct Target {
 /// The response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ControllerReport {
-    /// All packets dropped since the rules were installed, logged or not.
-    pub dropped_packets: u64,
+    /// All packets dropped since the rules were installed, logged or not; `None` if the counters cannot be read.
+    pub dropped_packets: Option<u64>,
     /// Recent drops, oldest first.
     pub drops: Vec<LoggedDrop>,
     /// Egress and ingress decisions for each connection, in order. Only the ends on this node have one.

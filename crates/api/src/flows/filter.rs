@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{AddressOwner, Flow, Verdict};
+use super::{AddressOwner, Flow, FlowState, Verdict};
 
 /// A flow must match every field that is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,14 +31,35 @@ impl FlowFilter {
     /// Whether the filter selects a flow.
     #[must_use]
     pub fn matches(&self, flow: &Flow) -> bool {
+        self.verdict.is_none_or(|verdict| verdict == flow.verdict)
+            && self.matches_address_and_port(flow)
+            && self.matches_protocol_and_names(flow)
+    }
+
+    /// Whether one node's view is needed to filter the merged flow. A drop overrides the unanswered attempt that the source's
+    /// node allowed, and only that node knows the Service.
+    #[must_use]
+    pub fn matches_before_merge(&self, flow: &Flow) -> bool {
+        match (flow.verdict, flow.state) {
+            (Verdict::Dropped, _) => self.matches_protocol_and_names(flow),
+            (_, Some(FlowState::NoReply)) => {
+                self.matches_address_and_port(flow) && self.matches_protocol_and_names(flow)
+            }
+            _ => self.matches(flow),
+        }
+    }
+
+    fn matches_address_and_port(&self, flow: &Flow) -> bool {
         let ends = [&flow.source, &flow.destination];
         let mut addresses = ends.iter().map(|end| end.address).chain(flow.service.as_ref().map(SocketAddr::ip));
         let mut ports = ends.iter().filter_map(|end| end.port).chain(flow.service.as_ref().map(SocketAddr::port));
-        self.verdict.is_none_or(|verdict| verdict == flow.verdict)
-            && self.protocol.as_ref().is_none_or(|protocol| *protocol == flow.protocol)
-            && self.port.is_none_or(|wanted| ports.any(|port| port == wanted))
+        self.port.is_none_or(|wanted| ports.any(|port| port == wanted))
             && self.address.is_none_or(|network| addresses.any(|address| network.contains(&address)))
-            && ends.iter().any(|end| self.matches_owner(&end.owner))
+    }
+
+    fn matches_protocol_and_names(&self, flow: &Flow) -> bool {
+        self.protocol.as_ref().is_none_or(|protocol| *protocol == flow.protocol)
+            && [&flow.source, &flow.destination].iter().any(|end| self.matches_owner(&end.owner))
     }
 
     fn matches_owner(&self, owner: &AddressOwner) -> bool {

@@ -39,6 +39,8 @@ pub struct FlowQuery {
     pub cursor: Option<Cursor>,
     /// Which flows to return.
     pub filter: FlowFilter,
+    /// Also return the flows that may match once they are merged with another node's view of the same connection.
+    pub for_merge: bool,
 }
 
 /// A reader's position. Pass it back unchanged.
@@ -78,7 +80,7 @@ pub struct FlowPage {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Losses {
-    /// Flows that were evicted from the node's table before they were read.
+    /// Flows that were evicted from the node's table while still open, or before they were read.
     pub flows: u64,
     /// End-of-connection events that the kernel discarded.
     pub events: u64,

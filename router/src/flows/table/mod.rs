@@ -1,7 +1,7 @@
 //! The flows of one session, in a table of fixed capacity. Sans-I/O.
 //!
 //! Each flow carries the number of its latest change, so the table is also a compacted log: a follower asks for the changes
-//! after its cursor, and readers need no state here. When the table is full, the flow that changed least recently is evicted.
+//! after its cursor, and readers need no state here. A full table evicts by [`Retention`], and then by least recent change.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::mem;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::flows::controller::{LoggedDrop, Target};
 use meshwork_api::flows::{
-    AddressOwner, Cursor, Endpoint, Flow, FlowPage, FlowQuery, FlowState, Losses, PolicyDecision, Verdict,
+    AddressOwner, Cursor, Endpoint, Flow, FlowFilter, FlowPage, FlowQuery, FlowState, Losses, PolicyDecision, Verdict,
     protocol_name,
 };
 
@@ -24,6 +24,8 @@ const MAX_IGNORED: usize = 1 << 18;
 
 /// A flow whose only change is its byte count is repeated at most this often.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(5);
+
+const TCP: u8 = 6;
 
 /// The time of a refresh.
 #[derive(Debug, Clone, Copy)]
@@ -54,6 +56,14 @@ impl Observation {
             (false, _) => FlowState::NoReply,
         }
     }
+
+    fn retention(&self) -> Retention {
+        match (self.has_ended, self.has_reply, self.target.protocol) {
+            (true, ..) => Retention::Ended,
+            (false, true, TCP) => Retention::OpenTcp,
+            _ => Retention::Transient,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -64,6 +74,23 @@ struct Key {
     conntrack_id: Option<u32>,
 }
 
+/// The order of eviction. An evicted connection never returns, so those that may last longest go last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Retention {
+    /// Ended connections, and drops.
+    Ended,
+    /// Unanswered or not TCP. A finished DNS query looks open until conntrack expires it.
+    Transient,
+    OpenTcp,
+}
+
+/// What tells whether a reader missed anything of an evicted flow.
+struct Eviction {
+    id: u64,
+    change: u64,
+    has_ended: bool,
+}
+
 struct Entry {
     flow: Flow,
     /// Whether the source and the destination are on this node.
@@ -71,24 +98,33 @@ struct Entry {
     /// Number and time of the latest change that followers were offered.
     change: u64,
     changed_at: Instant,
+    retention: Retention,
     has_new_counters: bool,
     is_in_dump: bool,
     needs_decision: bool,
 }
 
-/// Orders flows by their latest change.
+/// Numbers the changes, and orders flows for eviction.
 #[derive(Default)]
 struct Changes {
-    keys: BTreeMap<u64, Key>,
+    keys: BTreeMap<(Retention, u64), Key>,
     last: u64,
 }
 
 impl Changes {
     fn publish(&mut self, now: Now, key: Key, entry: &mut Entry) {
-        self.keys.remove(&entry.change);
+        self.keys.remove(&(entry.retention, entry.change));
         self.last += 1;
-        self.keys.insert(self.last, key);
+        self.keys.insert((entry.retention, self.last), key);
         (entry.change, entry.changed_at, entry.has_new_counters) = (self.last, now.instant, false);
+    }
+
+    fn set_retention(&mut self, key: Key, entry: &mut Entry, retention: Retention) {
+        if entry.retention != retention {
+            self.keys.remove(&(entry.retention, entry.change));
+            self.keys.insert((retention, entry.change), key);
+            entry.retention = retention;
+        }
     }
 }
 
@@ -99,8 +135,8 @@ pub(super) struct Table {
     changes: Changes,
     last_id: u64,
     evicted: u64,
-    /// ID and change number of the latest evicted flows, to tell whether a reader had seen them.
-    evictions: VecDeque<(u64, u64)>,
+    /// The latest evictions.
+    evictions: VecDeque<Eviction>,
     /// Conntrack IDs of evicted flows, which the next dump must not add again, and whether the current dump has listed them.
     ignored: HashMap<u32, bool>,
 }
@@ -135,6 +171,7 @@ impl Table {
         }
         entry.is_in_dump = true;
         entry.has_new_counters |= has_new_counters;
+        self.changes.set_retention(key, entry, seen.retention());
         if has_new_state || has_new_names {
             self.changes.publish(now, key, entry);
         }
@@ -144,7 +181,11 @@ impl Table {
     pub(super) fn end_dump(&mut self, now: Now) {
         self.ignored.retain(|_, is_in_dump| mem::take(is_in_dump));
         for (key, entry) in &mut self.entries {
-            if !mem::take(&mut entry.is_in_dump) && entry.flow.state == Some(FlowState::Open) {
+            if mem::take(&mut entry.is_in_dump) {
+                continue;
+            }
+            self.changes.set_retention(*key, entry, Retention::Ended);
+            if entry.flow.state == Some(FlowState::Open) {
                 (entry.flow.state, entry.flow.unix_s) = (Some(FlowState::Closed), now.unix_s);
                 self.changes.publish(now, *key, entry);
             }
@@ -171,12 +212,12 @@ impl Table {
         }
     }
 
-    /// Up to `limit` distinct connections whose policies are still unknown, newest first.
-    pub(super) fn undecided(&self, limit: usize) -> Vec<Target> {
+    /// The distinct connections whose policies are still unknown, in reverse order of eviction.
+    pub(super) fn undecided(&self) -> Vec<Target> {
         let mut distinct = HashSet::new();
         let keys = self.changes.keys.values().rev();
         let waiting = keys.filter(|key| self.entries.get(key).is_some_and(|entry| entry.needs_decision));
-        waiting.map(|key| key.target).filter(|target| distinct.insert(*target)).take(limit).collect()
+        waiting.map(|key| key.target).filter(|target| distinct.insert(*target)).collect()
     }
 
     /// Attaches egress and ingress decisions to the flows that wait for them.
@@ -221,14 +262,18 @@ impl Table {
         let position = |(id, change): (u64, u64)| if query.follow { change } else { id };
         let is_unread = |position: u64| position > cursor.position && position <= end;
         let all = self.entries.values().map(|entry| (position((entry.flow.id, entry.change)), &entry.flow));
-        let mut unread: Vec<_> = all.filter(|(at, flow)| is_unread(*at) && query.filter.matches(flow)).collect();
+        let matches = if query.for_merge { FlowFilter::matches_before_merge } else { FlowFilter::matches };
+        let mut unread: Vec<_> = all.filter(|(at, flow)| is_unread(*at) && matches(&query.filter, flow)).collect();
         unread.sort_unstable_by_key(|(at, _)| *at);
         let flows = super::fitting(unread.iter().map(|(_, flow)| *flow), max_bytes);
         let next = unread.get(flows.len()).map(|(at, _)| *at);
 
         let evicted = losses.flows.saturating_sub(cursor.lost.flows);
         let recent = self.evictions.iter().rev().take(usize::try_from(evicted).unwrap_or(usize::MAX));
-        let harmless = recent.filter(|flow| !is_unread(position(**flow))).count();
+        // A follower also misses the future of an open connection, which a listing would not show anyway.
+        let is_harmless =
+            |flow: &&Eviction| (flow.has_ended || !query.follow) && !is_unread(position((flow.id, flow.change)));
+        let harmless = recent.filter(is_harmless).count();
         let lost = Losses {
             flows: evicted - harmless as u64,
             events: losses.events.saturating_sub(cursor.lost.events),
@@ -264,6 +309,7 @@ impl Table {
             is_local: [false; 2],
             change: 0,
             changed_at: now.instant,
+            retention: Retention::Ended,
             has_new_counters: false,
             is_in_dump: false,
             needs_decision: conntrack_id.is_some(),
@@ -273,13 +319,13 @@ impl Table {
     }
 
     fn evict(&mut self) {
-        let Some((change, key)) = self.changes.keys.pop_first() else { return };
+        let Some(((retention, change), key)) = self.changes.keys.pop_first() else { return };
         let Some(entry) = self.entries.remove(&key) else { return };
         self.evicted += 1;
         if self.evictions.len() == MAX_FLOWS {
             self.evictions.pop_front();
         }
-        self.evictions.push_back((entry.flow.id, change));
+        self.evictions.push_back(Eviction { id: entry.flow.id, change, has_ended: retention == Retention::Ended });
         if let Some(id) = key.conntrack_id.filter(|_| self.ignored.len() < MAX_IGNORED) {
             self.ignored.insert(id, true);
         }

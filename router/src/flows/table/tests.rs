@@ -70,13 +70,13 @@ fn a_listing_returns_each_flow_once_and_ends_despite_changes() {
 }
 
 #[test]
-fn the_table_is_bounded_and_only_unread_evictions_are_losses() {
+fn the_table_is_bounded_and_evicted_open_connections_are_losses() {
     let (mut fixture, full) = (Fixture::new(true), MAX_FLOWS as u32);
     fixture.dump((0..100).map(|id| connection(id, 0)));
     assert_eq!(fixture.read(ALL).flows.len(), 100);
     fixture.dump((0..full + 130).map(|id| connection(id, 0)));
     let page = fixture.read(ALL);
-    assert_eq!((page.flows.len(), page.lost.flows), (MAX_FLOWS, 30));
+    assert_eq!((page.flows.len(), page.lost.flows), (MAX_FLOWS, 130), "100 were read, but had not ended");
 
     fixture.dump((0..full + 130).map(|id| connection(id, 0)));
     let page = fixture.read(ALL);
@@ -85,6 +85,27 @@ fn the_table_is_bounded_and_only_unread_evictions_are_losses() {
     assert!(fixture.table.ignored.is_empty());
     fixture.query.cursor = None;
     assert_eq!(fixture.read(1).lost.flows, 130, "a new reader has missed all of them");
+}
+
+#[test]
+fn ended_flows_are_evicted_first_and_are_losses_only_if_unread() {
+    let (mut fixture, full) = (Fixture::new(true), MAX_FLOWS as u32);
+    let open_and_closed = |last| (0..last).map(|id| Observation { has_ended: id >= 10, ..connection(id, 0) });
+    fixture.dump(open_and_closed(110));
+    assert_eq!(fixture.read(ALL).flows.len(), 110);
+    fixture.dump(open_and_closed(full + 130));
+    assert_eq!(fixture.read(ALL).lost.flows, 30);
+    assert_eq!(fixture.table.flows().filter(|(flow, _)| flow.state == Some(FlowState::Open)).count(), 10);
+}
+
+#[test]
+fn an_idle_tcp_connection_outlasts_dns_queries_that_have_not_expired() {
+    let (mut fixture, tcp) = (Fixture::new(true), connection(0, 0));
+    let target = Target { protocol: 17, port: Some(53), ..tcp.target };
+    let queries = (1..MAX_FLOWS as u32 + 5).map(|id| Observation { target, ..connection(id, 0) });
+    fixture.dump([tcp].into_iter().chain(queries));
+    assert_eq!(fixture.table.evicted(), 5);
+    assert!(fixture.table.flows().any(|(flow, _)| flow.protocol == "tcp"));
 }
 
 #[test]
@@ -100,10 +121,10 @@ fn the_largest_flow_fits_a_response_between_nodes() {
     let (mut fixture, long) = (Fixture::new(true), "\"".repeat(5000));
     let seen = connection(1, u64::MAX);
     fixture.table.observe(fixture.now, &directory(&long), &seen);
-    assert_eq!(fixture.table.undecided(9), [seen.target]);
+    assert_eq!(fixture.table.undecided(), [seen.target]);
     let decision = Some(PolicyDecision::new(&vec![long.clone(); 99], &long));
     fixture.table.decide(fixture.now, &[(seen.target, [decision.clone(), decision])].into());
-    assert_eq!(fixture.table.undecided(9), []);
+    assert_eq!(fixture.table.undecided(), []);
     let size = serde_json::to_vec(&fixture.read(ALL)).unwrap().len();
     assert!((10_000..13_000).contains(&size), "{size}");
 }

@@ -4,8 +4,9 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
+use std::time::Instant;
 
-use meshwork_api::flows::{MapQuery, NodeMap, Outcome};
+use meshwork_api::flows::{LEASE, MapQuery, NodeMap, Outcome};
 use meshwork_api::model::{PathKind, Paths};
 use meshwork_api::service::Services;
 use meshwork_lab::{Host, Lab, Pod, Progress, Running, eventually};
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::manifests::{DB_FROM_WEB, Manifests};
 use super::support::{wait_for_ping, wait_until};
-use super::{DEADLINE, PORT, connect, enforces, listen, wait_for_connections};
+use super::{CONNECT_TIMEOUT, DEADLINE, PORT, connect, enforces, listen, wait_for_connections};
 
 const NAME: &str = "flows";
 const SECRET_B: &str = "2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b";
@@ -60,6 +61,13 @@ fn flows_are_collected_on_request_across_nodes() {
     let [web, other, db, far] =
         [(h1, "web"), (h1, "other"), (h2, "db"), (h3, "far")].map(|(on, pod)| on.pod(pod).unwrap());
     let scene = Scene { hosts, web, other, db, far };
+    // An early packet of `web` would otherwise be dropped, and listed as such.
+    for (host, rule) in [(h1, "egress of lab/web: pass"), (h2, "ingress of lab/db: pass")] {
+        wait_until(rule, || {
+            let explained = host.meshctl(&["policy", "explain", "lab/web", "lab/db", &PORT.to_string()]);
+            explained.is_ok_and(|text| text.contains(rule))
+        });
+    }
     wait_for_ping(&scene.web, &scene.far);
     wait_until("a VXLAN path to h2 and an encrypted one to h3", || {
         let paths = h1.get::<Paths>("/v1/paths").unwrap().paths;
@@ -69,29 +77,34 @@ fn flows_are_collected_on_request_across_nodes() {
         has("h2", true) && has("h3", false)
     });
     let listeners = [&scene.db, &scene.far].map(|pod| listen(pod.namespace()));
-    // An early packet of `web` would otherwise be dropped, and listed as such.
-    wait_until("h2's rules to allow web", || {
-        let explained = h2.meshctl(&["policy", "explain", "lab/web", "lab/db", &PORT.to_string()]);
-        explained.is_ok_and(|text| text.contains("ingress of lab/db: pass"))
-    });
     let earlier = wait_for_connections(scene.web.namespace(), &scene.db);
     h4.exec(["sh", "-c", &format!("echo 1 >{ACCOUNTING}")]).unwrap();
 
     scene.a_cluster_with_its_own_secret_reads_only_itself();
     let follower = h1.meshctl_line(&["flows", "--all", "--follow", "-o", "json"]);
     let follower = h1.namespace().spawn(follower, &h1.directory().join("flows.log")).unwrap();
-    wait_until("collection on all nodes", || hosts.iter().all(|host| counts_bytes(host)));
+    // Conntrack keeps a ping for only 30 s, and only the follower's reads keep the nodes collecting from here on.
+    wait_until("the follower to read h1, h2 and h3", || {
+        wait_for_ping(&scene.web, &scene.far);
+        let lines = parse(&follower.printed());
+        let has_read =
+            |node, protocol| lines.iter().any(|line| contains(line, &json!({"nodes": [node], "protocol": protocol})));
+        has_read("h1", "icmpv6") && has_read("h2", "tcp") && has_read("h3", "icmpv6")
+    });
+    assert!(hosts.into_iter().all(counts_bytes));
     let old = scene.listed(earlier[0].local_addr().unwrap().port(), &json!({"nodes": ["h1", "h2"], "state": "open"}));
     assert!(old["sent_bytes"].is_null(), "{old}");
     scene.allowed_connections_have_names_policies_and_bytes(&listeners[0], &follower);
     scene.services_are_translated_without_a_controller(&listeners[1]);
+    scene.a_denied_service_is_found_by_its_address();
     scene.drops_name_the_policy_and_unlogged_ones_are_counted(&follower);
     scene.filters_select_flows();
     scene.the_map_sums_by_workload();
     drop(follower);
     for stream in ["flows --follow", "policy drops", "events --watch"] {
         let line = format!("{stream} --timeout 1");
-        h1.meshctl(&line.split(' ').collect::<Vec<_>>()).unwrap();
+        // It fails if the first response takes longer than the timeout.
+        wait_until(&line, || h1.meshctl(&line.split(' ').collect::<Vec<_>>()).is_ok());
     }
     scene.a_lost_node_is_reported_and_restores_accounting_when_it_starts();
     scene.overload_is_counted();
@@ -104,7 +117,8 @@ fn flows_are_collected_on_request_across_nodes() {
     }
     wait_until("accounting to be off", || !counts_bytes(h1) && !counts_bytes(h2));
     assert!(counts_bytes(h4), "it was enabled before");
-    assert!(flows(h3, "--port 1").0 == 0 && counts_bytes(h3));
+    scene.a_first_listing_warns_of_omitted_drops();
+    wait_until("collection on h3", || flows(h3, "--port 1").0 == 0 && counts_bytes(h3));
     h3.stop().unwrap();
     assert!(!counts_bytes(h3), "a daemon that stops during collection restores it too");
 }
@@ -125,12 +139,15 @@ impl Scene<'_> {
                 && errors.iter().all(|(_, message)| message.contains("refused the request"))
         });
         let map = |node: &str| h3.api().post::<_, NodeMap>("/v1/flows/map", &MapQuery { node: Some(node.to_owned()) });
-        assert!(map("h4").is_ok() && map("h1").unwrap_err().to_string().contains("(forbidden)"));
-        assert!(counts_bytes(h3) && !counts_bytes(h1) && !counts_bytes(h2), "a refused request starts nothing");
-        let (code, lines) = flows(h1, "--node h3 --node h2");
-        assert!(
+        wait_until("h3 to read the map of h4", || map("h4").is_ok());
+        wait_until("h1 to refuse its map", || map("h1").is_err_and(|error| error.to_string().contains("(forbidden)")));
+        wait_until("collection on h3", || flows(h3, "").0 == 0 && counts_bytes(h3));
+        assert!(!counts_bytes(h1) && !counts_bytes(h2), "a refused request starts nothing");
+        wait_until("h1 to read both clusters", || {
+            wait_for_ping(&self.web, &self.far);
+            let (code, lines) = flows(h1, "--node h3 --node h2");
             code == 0 && ["db", "far"].iter().all(|pod| lines.iter().any(|line| line["destination"]["pod"] == *pod))
-        );
+        });
     }
 
     fn allowed_connections_have_names_policies_and_bytes(&self, listener: &TcpListener, follower: &Running) {
@@ -150,15 +167,7 @@ impl Scene<'_> {
     }
 
     fn services_are_translated_without_a_controller(&self, listener: &TcpListener) {
-        let [h1, _, h3, _] = self.hosts;
-        let [v4, v6] = [self.far.ipv4(), self.far.ipv6()].map(|address| address.unwrap().to_string());
-        h3.meshctl(&["service", "export", "far.lab", &format!("80:{PORT}"), "--address", &v4, "--address", &v6])
-            .unwrap();
-        let addresses = || -> Vec<IpAddr> {
-            h1.get::<Services>("/v1/services").unwrap().services.into_iter().flat_map(|one| one.addresses).collect()
-        };
-        wait_until("the Service on h1", || addresses().len() == 2);
-        for service in addresses().into_iter().map(|address| SocketAddr::new(address, 80)) {
+        for service in self.export(self.hosts[2], &self.far, "far.lab", 80) {
             let port = transfer(&self.web, service, listener);
             let expected = json!({
                 "state": "closed", "service": service, "nodes": ["h1", "h3"], "ingress": null,
@@ -171,6 +180,23 @@ impl Scene<'_> {
         self.listed(81, &json!({"verdict": "allowed", "state": "refused"}));
     }
 
+    /// Only h1 knows the Service, and only h2 the drop.
+    fn a_denied_service_is_found_by_its_address(&self) {
+        for service in self.export(self.hosts[1], &self.db, "db.lab", 8080) {
+            let expected = json!({
+                "verdict": "dropped", "nodes": ["h1", "h2"], "service": service, "ingress": {"policies": ["lab/db"]},
+            });
+            wait_for_line(&expected, || {
+                self.other
+                    .namespace()
+                    .run(|| TcpStream::connect_timeout(&service, CONNECT_TIMEOUT))
+                    .unwrap()
+                    .unwrap_err();
+                flows(self.hosts[0], &format!("--all --verdict dropped --address {}", service.ip())).1
+            });
+        }
+    }
+
     fn drops_name_the_policy_and_unlogged_ones_are_counted(&self, follower: &Running) {
         for address in self.db.addresses() {
             assert!(connect(self.other.namespace(), *address).is_none());
@@ -181,10 +207,17 @@ impl Scene<'_> {
             let dropped = self.listed(PORT, &expected);
             assert!(dropped["sent_bytes"].as_u64() >= Some(60), "{dropped}");
         }
-        let socket = self.other.namespace().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
-        (0..200).for_each(|_| drop(socket.send_to(b"flood", (self.db.ipv4().unwrap(), 9))));
+        self.exceed_the_drop_log();
         let loss = wait_for_line(&json!({"type": "loss", "node": "h2"}), || parse(&follower.printed()));
         assert!((1..=200).contains(&loss["lost"]["dropped_packets"].as_u64().unwrap()), "{loss}");
+    }
+
+    fn a_first_listing_warns_of_omitted_drops(&self) {
+        self.exceed_the_drop_log();
+        // This lasts longer than the kernel batches the log.
+        assert!(connect(self.other.namespace(), self.db.ipv4().unwrap()).is_none());
+        let warning = wait_for_line(&json!({"type": "warning", "node": "h2"}), || flows(self.hosts[1], "").1);
+        assert!(warning["message"].as_str().unwrap().contains("dropped before collection started"), "{warning}");
     }
 
     fn filters_select_flows(&self) {
@@ -196,14 +229,19 @@ impl Scene<'_> {
             ("--verdict dropped", "other>db"),
             ("--protocol icmpv6", "web>far"),
             ("--port 80", "web>far"),
+            ("--port 8080", "other>db"),
+            ("--port 8080 --verdict allowed", ""),
             (&format!("--address {db}"), "other>db web>db"),
             ("--namespace none", ""),
         ] {
-            let (_, lines) = flows(self.hosts[0], &format!("--all {filter}"));
-            let pods =
-                lines.iter().filter_map(|line| line["source"]["pod"].as_str().zip(line["destination"]["pod"].as_str()));
-            let pairs: std::collections::BTreeSet<_> = pods.map(|(from, to)| format!("{from}>{to}")).collect();
-            assert_eq!(Vec::from_iter(pairs).join(" "), expected, "{filter}");
+            wait_for_line(&json!({"filter": filter, "code": 0, "pairs": expected}), || {
+                let (code, lines) = flows(self.hosts[0], &format!("--all {filter}"));
+                let pods = lines
+                    .iter()
+                    .filter_map(|line| line["source"]["pod"].as_str().zip(line["destination"]["pod"].as_str()));
+                let pairs: std::collections::BTreeSet<_> = pods.map(|(from, to)| format!("{from}>{to}")).collect();
+                vec![json!({"filter": filter, "code": code, "pairs": Vec::from_iter(pairs).join(" ")})]
+            });
         }
         let table = self.hosts[0].meshctl(&["flows", "--all"]).unwrap();
         println!("{table}");
@@ -211,7 +249,8 @@ impl Scene<'_> {
     }
 
     fn the_map_sums_by_workload(&self) {
-        let map: Value = serde_json::from_str(&self.hosts[0].meshctl(&["flows", "--service-map"]).unwrap()).unwrap();
+        let read = || serde_json::from_str(&self.hosts[0].meshctl(&["flows", "--service-map"]).unwrap()).unwrap();
+        let map = wait_for_line(&json!({"nodes_read": 4}), || vec![read()]);
         let edges = map["edges"].as_array().unwrap();
         let between = |from: &str, outcome: Outcome| {
             let wanted =
@@ -225,13 +264,13 @@ impl Scene<'_> {
 
     fn a_lost_node_is_reported_and_restores_accounting_when_it_starts(&self) {
         let [h1, _, h3, _] = self.hosts;
-        assert_eq!(flows(h1, "--node h3").0, 0);
+        wait_until("collection on h3", || flows(h1, "--node h3").0 == 0);
         h3.kill().unwrap();
-        let (code, lines) = flows(h1, "--all --timeout 3");
-        assert!(
-            code == 1 && lines.iter().any(|line| contains(line, &json!({"type": "error", "node": "h3"}))),
-            "{lines:?}"
-        );
+        wait_for_line(&json!({"type": "error", "node": "h3"}), || {
+            let (code, lines) = flows(h1, "--all --timeout 3");
+            assert_ne!(code, 0, "{lines:?}");
+            lines
+        });
         assert!(counts_bytes(h3));
         h3.start().unwrap();
         wait_until("h3 to undo its change", || !counts_bytes(h3));
@@ -243,19 +282,44 @@ impl Scene<'_> {
         wait_until("h3 to be ready", || h3.get::<meshwork_api::model::Status>("/v1/status").is_ok_and(|up| up.ready));
         let (near, to) = (h3.pod("near").unwrap(), self.far.ipv4().unwrap());
         wait_for_ping(&near, &self.far);
-        assert_eq!(flows(h3, "--port 1"), (0, Vec::new()));
+        // A read during the flood would empty the queue, so each flood must end within the lease of the read before it.
         let flood = || {
-            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-            for port in 10_000..19_000 {
-                TcpStream::connect((to, port)).unwrap_err();
+            let (socket, started) = (UdpSocket::bind("0.0.0.0:0").unwrap(), Instant::now());
+            for port in (10_000..19_000).take_while(|_| started.elapsed() < LEASE / 2) {
+                TcpStream::connect_timeout(&SocketAddr::new(to, port), CONNECT_TIMEOUT).unwrap_err();
                 socket.send_to(b"", (to, port)).unwrap();
             }
         };
-        near.namespace().run(flood).unwrap();
-        wait_until("both kinds of loss", || {
+        eventually(DEADLINE * 4, "both kinds of loss", || {
+            let (_, lines) = flows(h3, "--port 1");
             let has = |line: &Value, kind: &str| line["lost"][kind].as_u64() > Some(0);
-            flows(h3, "--port 1").1.iter().any(|line| has(line, "flows") && has(line, "events"))
-        });
+            if lines.iter().any(|line| has(line, "flows") && has(line, "events")) {
+                return Ok(Progress::Done(()));
+            }
+            near.namespace().run(flood)?;
+            Ok(Progress::Missing(json!(lines).to_string()))
+        })
+        .unwrap();
+    }
+
+    fn exceed_the_drop_log(&self) {
+        let socket = self.other.namespace().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+        (0..200).for_each(|_| drop(socket.send_to(b"flood", (self.db.ipv4().unwrap(), 9))));
+    }
+
+    /// Exports a pod as a Service, and waits until h1 has its address in both families.
+    fn export(&self, host: &Host, pod: &Pod, name: &str, port: u16) -> Vec<SocketAddr> {
+        let addresses = || -> Vec<IpAddr> {
+            let services = self.hosts[0].get::<Services>("/v1/services").unwrap().services;
+            services.into_iter().flat_map(|one| one.addresses).collect()
+        };
+        let before = addresses();
+        let [v4, v6] = [pod.ipv4(), pod.ipv6()].map(|address| address.unwrap().to_string());
+        host.meshctl(&["service", "export", name, &format!("{port}:{PORT}"), "--address", &v4, "--address", &v6])
+            .unwrap();
+        wait_until("the Service on h1", || addresses().len() == before.len() + 2);
+        let new = addresses().into_iter().filter(|address| !before.contains(address));
+        new.map(|address| SocketAddr::new(address, port)).collect()
     }
 
     /// Waits until a listing of the whole mesh has such a flow with this port.
