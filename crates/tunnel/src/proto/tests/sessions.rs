@@ -345,8 +345,7 @@ fn a_peer_whose_handshake_failed_is_not_reported_as_idle() {
     let mut pair = Pair::introduced(14, Faults { loss: 100, ..Faults::default() });
     let idle = |pair: &Pair| pair.nodes[0].machine.idle_peers().count();
     assert_eq!(idle(&pair), 1);
-    let (peer, now) = (pair.peer_id(1), pair.now);
-    pair.nodes[0].machine.want(peer, now);
+    pair.send(0);
     pair.run(Duration::from_secs(60));
     assert_eq!((pair.state(0), idle(&pair)), (PathState::Idle, 0));
     pair.faults.loss = 0;
