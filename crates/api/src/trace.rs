@@ -19,7 +19,7 @@ pub struct TraceRequest {
     pub source: String,
     /// Like `source`, or a Service as `NAMESPACE/NAME`, a DNS name or any unicast address.
     pub destination: String,
-    /// Destination port. Without one, an ICMP echo request is sent.
+    /// Destination port. Without one, an ICMP echo request is sent. A Service needs one.
     #[serde(default)]
     pub port: Option<u16>,
     /// Send UDP instead of a TCP SYN.
@@ -129,7 +129,7 @@ impl TraceStep {
     }
 }
 
-/// A part of a packet's way.
+/// A part of a packet's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -147,13 +147,13 @@ pub enum TraceStage {
     Firewall,
     /// The routing decision.
     Route,
-    /// The way between the nodes.
+    /// The path between the nodes.
     Path,
     /// The destination pod's network policies.
     IngressPolicy,
     /// Handing the packet to the destination.
     Delivery,
-    /// The reply's way back.
+    /// The return path.
     Reply,
     /// The same trace with a full-size packet.
     Mtu,

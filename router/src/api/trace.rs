@@ -9,7 +9,7 @@ use super::errors::{ApiError, Body, Reply};
 use crate::trace::{self, TraceError};
 
 pub(super) async fn run(State(services): State<Services>, Body(request): Body<TraceRequest>) -> Reply<TraceReport> {
-    trace::run(&services.node, &request).await.map(Json).map_err(|error| match error {
+    trace::run(&services.node, services.dns.as_deref(), &request).await.map(Json).map_err(|error| match error {
         TraceError::Gone(gone) => gone.into(),
         _ => ApiError::bad_request(error.to_string(), "see `meshctl trace --help`"),
     })

@@ -142,6 +142,9 @@ impl NodeHandle {
 
         fn peers() -> model::Peers = node.peers();
         fn nicknames(nodes: Vec<PeerId>) -> Vec<String> = nodes.iter().map(|id| node.mesh.nickname(*id)).collect();
+        fn is_trusted(peer: PeerId) -> bool = node.mesh.is_trusted(peer);
+        fn is_in_service_range(address: IpAddr) -> bool =
+            node.mesh.config().service_ranges.iter().any(|range| range.contains(&address));
         fn with_nicknames(text: String) -> String = node.with_names(&text);
         fn removal_target(name: String) -> Result<model::PeerName, NameError> = node.to_remove(&name);
         fn mesh_links() -> model::MeshLinks = node.mesh_links();

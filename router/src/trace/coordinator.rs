@@ -5,17 +5,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use meshwork_api::trace::{
-    DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, TraceCause as Cause, TraceReport, TraceRequest, TraceStage as Stage,
+    DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, TraceCause as Cause, TraceReport, TraceRequest, TraceStage as Stage, TraceStatus,
     TraceStep as Step, TraceVerdict,
 };
+use meshwork_dns::Dns;
 use meshwork_wire::PeerId;
 
-use super::directory::{Ambiguous, Destination, Directory, Endpoint};
+use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
 use super::flow::Flow;
+use super::lookup::is_cluster_service;
 use super::protocol::{
-    Close, DescribePath, End, Observation, Observe, OpenSource, OpenWatch, Probe, Resolve, SessionId, Source,
+    Close, DescribePath, End, Observation, Observe, OpenSource, OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
 };
-use super::verdict::{Evidence, diagnose_path, has_failed, on_node, unobservable};
+use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
 use crate::node::{NodeGone, NodeHandle};
 use crate::rpc::{Method, RpcError};
@@ -47,14 +49,34 @@ enum Abort {
     Invalid(String),
 }
 
-pub(crate) async fn run(node: &NodeHandle, request: &TraceRequest) -> Result<TraceReport, TraceError> {
+#[derive(Clone, Copy)]
+enum Payload {
+    /// Padded to this packet size, if one is given.
+    Padding(Option<u16>),
+    /// A DNS query that needs a reply.
+    ReverseQuery,
+}
+
+pub(crate) async fn run(
+    node: &NodeHandle,
+    dns: Option<&Dns>,
+    request: &TraceRequest,
+) -> Result<TraceReport, TraceError> {
     let (protocol, limit) = validate(request).map_err(|reason| TraceError::Invalid(reason.to_owned()))?;
     let deadline = Instant::now() + limit;
     let (nodes, peers) = (node.all_node_pods().await?, node.peers().await?.peers);
     let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
     let unknown = || TraceError::Invalid(format!("the source {} is no pod or node of this mesh", request.source));
     let source = directory.endpoint(&request.source)?.ok_or_else(unknown)?;
-    let destination = directory.destination(&request.destination)?;
+    let is_cluster_service = match dns.filter(|_| directory.is_only_remote(&request.destination)) {
+        Some(dns) => {
+            let query = resolve_request(DnsName::new(&request.destination), &source, request.ipv6, limit / DNS_SHARE);
+            // Only an ExternalName Service waits for upstream servers.
+            tokio::time::timeout(limit / DNS_SHARE, is_cluster_service(dns, &query)).await.unwrap_or(true)
+        }
+        None => false,
+    };
+    let destination = directory.destination(&request.destination, is_cluster_service)?;
     let mut trace = Trace { node, directory, source, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
     match trace.run(request, protocol, destination).await {
         Ok(()) => {}
@@ -62,6 +84,11 @@ pub(crate) async fn run(node: &NodeHandle, request: &TraceRequest) -> Result<Tra
         Err(Abort::Invalid(reason)) => return Err(TraceError::Invalid(reason)),
     }
     Ok(TraceReport::new(trace.steps))
+}
+
+fn resolve_request(DnsName { name, is_service }: DnsName, source: &Endpoint, ipv6: bool, wait: Duration) -> Resolve {
+    let namespace = source.namespace.clone().unwrap_or_default();
+    Resolve { name, namespace, is_service, ipv6, timeout_ms: milliseconds(wait) }
 }
 
 fn validate(request: &TraceRequest) -> Result<(Protocol, Duration), &'static str> {
@@ -88,7 +115,7 @@ struct Trace<'a> {
     source: Endpoint,
     limit: Duration,
     deadline: Instant,
-    /// Destination nodes that failed a request. They are not asked again.
+    /// Destination nodes that refused a watch. They are not asked again.
     refusals: BTreeMap<PeerId, RpcError>,
     steps: Vec<Step>,
 }
@@ -103,8 +130,8 @@ impl Trace<'_> {
         };
         let pod =
             self.source.namespace.as_ref().map(|_| of_family(&request.source, &self.source.addresses)).transpose()?;
-        let address = match destination {
-            Destination::Addresses(addresses) => of_family(&request.destination, &addresses)?,
+        let (address, is_cluster_ip) = match destination {
+            Destination::Addresses(addresses) => (of_family(&request.destination, &addresses)?, false),
             Destination::Name(name) => self.resolve(name, pod, ipv6).await?,
         };
         if address.is_multicast()
@@ -114,6 +141,13 @@ impl Trace<'_> {
         {
             return Err(Abort::Invalid(format!(
                 "cannot trace to {address}: it is not the unicast address of another host or pod"
+            )));
+        }
+        if protocol == Protocol::Icmp && (is_cluster_ip || self.is_service_address(address).await) {
+            let name = &request.destination;
+            let host = if name.contains(':') { format!("[{name}]") } else { name.clone() };
+            return Err(Abort::Invalid(format!(
+                "cannot trace to {name} without a port: a Service's virtual address does not answer pings; use {host}:PORT"
             )));
         }
         let server = SocketAddr::new(address, request.port.unwrap_or_default());
@@ -133,22 +167,45 @@ impl Trace<'_> {
         Ok(())
     }
 
-    async fn resolve(&mut self, name: String, pod: Option<IpAddr>, ipv6: bool) -> Result<IpAddr, Abort> {
-        let (namespace, wait) = (self.source.namespace.clone().unwrap_or_default(), self.limit / DNS_SHARE);
-        let request = Resolve { name, namespace, ipv6, timeout_ms: milliseconds(wait) };
+    async fn is_service_address(&self, address: IpAddr) -> bool {
+        self.directory.service(address).is_some() || self.node.is_in_service_range(address).await.unwrap_or(false)
+    }
+
+    /// Returns the address, and whether it is a cluster IP.
+    async fn resolve(&mut self, name: DnsName, pod: Option<IpAddr>, ipv6: bool) -> Result<(IpAddr, bool), Abort> {
+        let wait = self.limit / DNS_SHARE;
+        let request = resolve_request(name, &self.source, ipv6, wait);
         let resolved = self.ask_source(request, wait).await.map_err(at(Stage::Dns))?;
-        // The lookup ran inside the daemon, so a real query checks the pod's way to it.
-        if let Some(server) = resolved.server.filter(|_| pod.is_some()) {
-            let mut last = self.probe(pod, Protocol::Udp, server, None).await?.last_step();
-            if has_failed(&last) {
-                (last.stage, last.detail) = (Stage::Dns, format!("the pod's query to {server}: {}", last.detail));
-                return Err(Abort::Step(last.into()));
+        let mut step = on_node(resolved.step, &self.source.node.nickname);
+        // The lookup ran inside the daemon, so real queries check the pod's path to its DNS servers.
+        if pod.is_some() {
+            let cluster_server = self.check_cluster_dns(&resolved.cluster_servers).await.map_err(at(Stage::Dns))?;
+            if let Some(server) = resolved.server
+                && let Some(fault) = self.probe(pod, Protocol::Udp, server, None).await?.dns_fault(false)
+            {
+                // A policy may rightly allow only the server that the pod uses.
+                if cluster_server.is_none() {
+                    return Err(Abort::Step(fault.into()));
+                }
+                let mut warning = fault;
+                warning.status = TraceStatus::Warning;
+                self.steps.push(warning);
             }
+            step.detail.extend(cluster_server.map(|server| format!("; kube-dns at {server} replies")));
         }
-        let step = on_node(resolved.step, &self.source.node.nickname);
         let Some(address) = resolved.address else { return Err(Abort::Step(step.into())) };
         self.steps.push(step);
-        Ok(address)
+        Ok((address, resolved.is_in_cluster_zone && self.directory.holder(address).is_none()))
+    }
+
+    /// Returns the address that replied; `None` if the pod can use none of them. Its family need not be the trace's.
+    async fn check_cluster_dns(&mut self, servers: &[SocketAddr]) -> Result<Option<SocketAddr>, Abort> {
+        let own = |server: &SocketAddr| self.source.addresses.iter().find(|own| own.is_ipv6() == server.is_ipv6());
+        let Some((pod, server)) = servers.iter().find_map(|server| Some((*own(server)?, *server))) else {
+            return Ok(None);
+        };
+        let evidence = self.probe_with(Some(pod), Protocol::Udp, server, Payload::ReverseQuery).await?;
+        evidence.dns_fault(true).map_or(Ok(Some(server)), |fault| Err(Abort::Step(fault.into())))
     }
 
     async fn check_mtu(&mut self, pod: Option<IpAddr>, small: &Evidence) -> Result<Step, Abort> {
@@ -171,7 +228,7 @@ impl Trace<'_> {
         let endpoint = path.endpoint?;
         let probe = async |protocol| {
             let (session, _) = self.open_source(None, protocol, endpoint).await.ok()?;
-            self.send(&session, Probe { size: 0, is_scout: false }).await.ok()
+            self.send(&session, Probe::default()).await.ok()
         };
         let (udp, echo) = tokio::join!(probe(Protocol::Udp), probe(Protocol::Icmp));
         Some(diagnose_path(evidence, endpoint, &udp?, &echo?))
@@ -184,20 +241,49 @@ impl Trace<'_> {
         server: SocketAddr,
         size: Option<u16>,
     ) -> Result<Evidence, Abort> {
+        self.probe_with(pod, protocol, server, Payload::Padding(size)).await
+    }
+
+    async fn probe_with(
+        &mut self,
+        pod: Option<IpAddr>,
+        protocol: Protocol,
+        server: SocketAddr,
+        payload: Payload,
+    ) -> Result<Evidence, Abort> {
+        let (size, is_reverse_query) = match payload {
+            Payload::Padding(size) => (size, false),
+            Payload::ReverseQuery => (None, true),
+        };
+        let may_be_loss = |evidence: &Evidence| {
+            evidence.may_be_loss()
+                || is_reverse_query
+                    && evidence.dns_fault(true).is_some_and(|step| step.cause == Some(Cause::DnsFailure))
+        };
         let (session, Source { flow, mtu, .. }) = self.open_source(pod, protocol, server).await?;
         let (min, size) = (flow.min_size(), size.unwrap_or(flow.min_size()));
         if !(min..=mtu).contains(&size) {
             return Err(Abort::Invalid(format!("the size must be {min} to {mtu} bytes for this source and protocol")));
         }
-        let at_source = self.send(&session, Probe { size, is_scout: true }).await?;
+        let at_source = self.send(&session, Probe { size, is_scout: true, is_reverse_query }).await?;
         let (source, service) = (self.source.clone(), self.directory.service(server.ip()));
-        let mut evidence =
-            Evidence { flow, size, mtu, source, at_source, service, target: None, at_target: None, path: None };
+        let mut evidence = Evidence {
+            flow,
+            size,
+            mtu,
+            source,
+            at_source,
+            service,
+            target: None,
+            at_target: None,
+            is_watched: false,
+            path: None,
+        };
         evidence.target = self.directory.holder(evidence.backend().ip());
         let Some(scout) = evidence.at_source.request.clone() else { return Ok(evidence) };
         let peer = match scout.end {
             End::Mesh(_) | End::Outside(_) => evidence.target.as_ref().map(|target| target.node.id),
-            _ if evidence.may_be_loss() => None,
+            _ if may_be_loss(&evidence) => None,
             _ => return Ok(evidence),
         };
         let peer = peer.filter(|peer| *peer != self.source.node.id);
@@ -206,8 +292,9 @@ impl Trace<'_> {
             Some(peer) => Some(self.open_watch(peer, arriving).await),
             None => None,
         };
+        evidence.is_watched = matches!(watch, Some(Ok(_)));
         for _ in 0..ATTEMPTS {
-            evidence.at_source = self.send(&session, Probe { size, is_scout: false }).await?;
+            evidence.at_source = self.send(&session, Probe { size, is_scout: false, is_reverse_query }).await?;
             let header = evidence.at_source.request.as_ref().map(|request| request.last);
             // An answered scout leaves a closed connection, after which NAT may choose differently.
             if header.is_some_and(|now| (now.source, now.destination) != (arriving.client, arriving.server)) {
@@ -215,7 +302,7 @@ impl Trace<'_> {
             } else if let Some(watch) = &watch {
                 evidence.at_target = Some(self.collect(watch).await);
             }
-            if !evidence.may_be_loss() {
+            if !may_be_loss(&evidence) {
                 break;
             }
         }
@@ -246,20 +333,28 @@ impl Trace<'_> {
     }
 
     async fn open_watch(&mut self, peer: PeerId, flow: Flow) -> Result<OpenSession, RpcError> {
-        let id = self.ask_target(peer, OpenWatch { flow, lifetime_ms: milliseconds(self.remaining()) }).await?;
-        Ok(OpenSession { node: self.node.clone(), peer, id })
+        if let Some(error) = self.refusals.get(&peer) {
+            return Err(error.clone());
+        }
+        let request = OpenWatch { flow, lifetime_ms: milliseconds(self.remaining()) };
+        let id = self.call(peer, request, self.timeout(Duration::ZERO)).await;
+        self.refusals.extend(id.as_ref().err().map(|error| (peer, error.clone())));
+        Ok(OpenSession { node: self.node.clone(), peer, id: id? })
     }
 
-    /// The source has already waited, so the target's events are queued.
-    async fn collect(&mut self, watch: &Result<OpenSession, RpcError>) -> Result<Observation, RpcError> {
+    /// The source has already waited, so the target's events are queued. Looking up a rule in a large firewall can
+    /// still take seconds.
+    async fn collect(&self, watch: &Result<OpenSession, RpcError>) -> Result<Observation, RpcError> {
         let watch = watch.as_ref().map_err(Clone::clone)?;
-        self.ask_target(watch.peer, Observe { session: watch.id, probe: None, wait_ms: 0 }).await
+        self.call(watch.peer, Observe { session: watch.id, probe: None, wait_ms: 0 }, self.remaining()).await
     }
 
     /// `wait` is how long the request itself is expected to take.
-    async fn ask_source<M: Method<Request = M>>(&self, request: M, wait: Duration) -> Result<M::Response, Abort> {
-        let response = self.node.call::<M>(self.source.node.id, request, self.timeout(wait)).await;
-        response.map_err(|error| {
+    async fn ask_source<M>(&self, request: M, wait: Duration) -> Result<M::Response, Abort>
+    where
+        M: Method<Request = M, Response: Remedies>,
+    {
+        self.call(self.source.node.id, request, self.timeout(wait)).await.map_err(|error| {
             let node = &self.source.node.nickname;
             Abort::Step(Box::new(match self.remaining() {
                 Duration::ZERO => {
@@ -270,13 +365,15 @@ impl Trace<'_> {
         })
     }
 
-    async fn ask_target<M: Method<Request = M>>(&mut self, peer: PeerId, request: M) -> Result<M::Response, RpcError> {
-        if let Some(error) = self.refusals.get(&peer) {
-            return Err(error.clone());
+    async fn call<M>(&self, peer: PeerId, request: M, timeout: Duration) -> Result<M::Response, RpcError>
+    where
+        M: Method<Request = M, Response: Remedies>,
+    {
+        let mut response = self.node.call::<M>(peer, request, timeout).await?;
+        if !self.node.is_trusted(peer).await.unwrap_or(false) {
+            response.discard_remedies();
         }
-        let response = self.node.call::<M>(peer, request, self.timeout(Duration::ZERO)).await;
-        self.refusals.extend(response.as_ref().err().map(|error| (peer, error.clone())));
-        response
+        Ok(response)
     }
 
     fn timeout(&self, wait: Duration) -> Duration {

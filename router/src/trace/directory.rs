@@ -21,7 +21,30 @@ pub(super) struct Endpoint {
 pub(super) enum Destination {
     /// In any family.
     Addresses(Vec<IpAddr>),
-    Name(String),
+    Name(DnsName),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DnsName {
+    pub(super) name: String,
+    /// Whether it was given as `NAMESPACE/NAME`.
+    pub(super) is_service: bool,
+}
+
+impl DnsName {
+    pub(super) fn new(text: &str) -> Self {
+        match text.split_once('/') {
+            Some((namespace, name)) => Self { name: format!("{name}.{namespace}"), is_service: true },
+            None => Self { name: text.to_owned(), is_service: false },
+        }
+    }
+}
+
+/// Lower is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_remote: bool,
+    is_node: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,11 +59,25 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Pods take precedence over nodes, and this node's cluster over others.
+    /// This node's cluster takes precedence over others, and then pods over nodes.
     pub(super) fn endpoint(&self, name: &str) -> Result<Option<Endpoint>, Ambiguous> {
         if let Ok(address) = name.parse() {
             return Ok(self.holder(address));
         }
+        let found = self.matches(name);
+        match found.as_slice() {
+            [(first, _), (second, _), ..] if first == second => Err(Ambiguous(name.to_owned())),
+            _ => Ok(found.into_iter().next().map(|(_, endpoint)| endpoint)),
+        }
+    }
+
+    /// Whether pods or nodes have this name, but only in other clusters.
+    pub(super) fn is_only_remote(&self, name: &str) -> bool {
+        self.matches(name).first().is_some_and(|(rank, _)| rank.is_remote)
+    }
+
+    /// The best match first.
+    fn matches(&self, name: &str) -> Vec<(Rank, Endpoint)> {
         let own_cluster = self.nodes.first().map(|own| &own.cluster);
         let mut found = Vec::new();
         for node in &self.nodes {
@@ -48,34 +85,36 @@ impl Directory {
             for (index, pod) in node.pods.iter().enumerate() {
                 let whole = [&pod.pod.name, &pod.pod.namespace, &node.cluster];
                 if name.rsplit('/').eq(whole.into_iter().take(name.split('/').count())) {
-                    found.push(((false, is_remote), pod_endpoint(node, index)));
+                    found.push((Rank { is_remote, is_node: false }, pod_endpoint(node, index)));
                 }
             }
             if node.node.nickname == name {
-                found.push(((true, is_remote), node_endpoint(node)));
+                found.push((Rank { is_remote, is_node: true }, node_endpoint(node)));
             }
         }
         found.sort_by_key(|(rank, _)| *rank);
         // A pod with several interfaces is listed once for each.
         found.dedup_by(|(_, one), (_, other)| (&one.label, &one.node) == (&other.label, &other.node));
-        match found.as_slice() {
-            [(first, _), (second, _), ..] if first == second => Err(Ambiguous(name.to_owned())),
-            _ => Ok(found.into_iter().next().map(|(_, endpoint)| endpoint)),
-        }
+        found
     }
 
-    pub(super) fn destination(&self, name: &str) -> Result<Destination, Ambiguous> {
+    /// A Service of this node's cluster takes precedence over the pods and nodes of others. The directory knows only
+    /// exported Services, so `is_cluster_service` says whether the cluster zone has the name.
+    pub(super) fn destination(&self, name: &str, is_cluster_service: bool) -> Result<Destination, Ambiguous> {
         if let Ok(address) = name.parse() {
             return Ok(Destination::Addresses(vec![address]));
         }
-        if let Some(endpoint) = self.endpoint(name)? {
+        let key = name.split_once('/');
+        let exported = self.services.iter().find(|service| key == Some((&service.namespace, &service.name)));
+        let is_exported_here =
+            exported.zip(self.nodes.first()).is_some_and(|(service, own)| service.clusters.contains(&own.cluster));
+        let prefers_service = (is_cluster_service || is_exported_here) && self.is_only_remote(name);
+        if !prefers_service && let Some(endpoint) = self.endpoint(name)? {
             return Ok(Destination::Addresses(endpoint.addresses));
         }
-        let Some((namespace, name)) = name.split_once('/') else { return Ok(Destination::Name(name.to_owned())) };
-        let exported = self.services.iter().find(|service| service.namespace == namespace && service.name == name);
         Ok(match exported.filter(|service| !service.headless) {
             Some(service) => Destination::Addresses(service.addresses.clone()),
-            None => Destination::Name(format!("{name}.{namespace}")),
+            None => Destination::Name(DnsName::new(name)),
         })
     }
 
@@ -160,6 +199,34 @@ mod tests {
         }
         assert_eq!([node_of("x/a/shop/db"), node_of("10.9.0.2"), node_of("")], [None, None, None]);
         assert!(directory.endpoint("web").is_err());
-        assert_eq!(directory.destination("shop/api"), Ok(Destination::Name("api.shop".into())));
+        let service = DnsName { name: "api.shop".into(), is_service: true };
+        assert_eq!(directory.destination("shop/api", false), Ok(Destination::Name(service)));
+    }
+
+    #[test]
+    fn local_nodes_and_services_outrank_remote_pods() {
+        let remote = node(3, "b", &[("shop", "h1"), ("shop", "api"), ("shop", "db"), ("shop", "cache")]);
+        let exported = |name: &str, cluster: &str| SharedService {
+            namespace: "shop".into(),
+            name: name.into(),
+            headless: false,
+            addresses: vec![[240, 64, 0, 1].into()],
+            ports: Vec::new(),
+            clusters: vec![cluster.into()],
+            endpoints: Vec::new(),
+            conflicts: Vec::new(),
+        };
+        let (nodes, services) = (vec![node(1, "a", &[]), remote], vec![exported("api", "a"), exported("cache", "b")]);
+        let directory = Directory { nodes, peers: Vec::new(), services };
+        for (name, address) in [
+            ("h1", [10, 1, 0, 1]),
+            ("shop/api", [240, 64, 0, 1]),
+            ("b/shop/api", [10, 3, 0, 3]),
+            ("shop/db", [10, 3, 0, 4]),
+            ("shop/cache", [10, 3, 0, 5]),
+        ] {
+            assert_eq!(directory.destination(name, false), Ok(Destination::Addresses(vec![address.into()])), "{name}");
+        }
+        assert_eq!(directory.destination("shop/db", true), Ok(Destination::Name(DnsName::new("shop/db"))));
     }
 }

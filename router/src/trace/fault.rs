@@ -1,10 +1,11 @@
-//! Explains how a packet's way through one node ended. No I/O. The coordinator fills in the steps' node.
+//! Explains how a packet's path through one node ended. No I/O. The coordinator fills in the steps' node.
 
 use meshwork_api::trace::{PacketVerdicts, TraceCause as Cause, TraceStage as Stage, TraceStep as Step};
 use meshwork_sys::netlink::{Checkpoint, Hook};
 
 use super::flow::Kind;
 use super::journey::{DroppingRule, Journey};
+use super::kube_proxy;
 use super::protocol::End;
 use crate::datapath::kernel::{POLICY_TABLE, guard, is_pod_link, services};
 use crate::health::firewall::Culprit;
@@ -22,6 +23,8 @@ pub(super) struct Circumstances {
     pub(super) dead_link: Option<String>,
     /// The forwarding sysctl that applies to the packet, if it is off.
     pub(super) forwarding_off: Option<String>,
+    /// Whether kube-proxy serves the destination address with IPVS.
+    pub(super) is_ipvs_address: bool,
     pub(super) culprit: Option<Culprit>,
     pub(super) policy: Option<PacketVerdicts>,
     /// What the node sent back.
@@ -42,7 +45,7 @@ pub(super) fn end(journey: &Journey, known: Circumstances) -> End {
             };
         }
         (None, Checkpoint::After(_), _) => by_routing(journey, known),
-        (None, Checkpoint::Before(hook), _) => by_other_firewall(hook.name(), known.culprit),
+        (None, Checkpoint::Before(hook), _) => outside_nftables(journey, hook, known),
     })
 }
 
@@ -54,11 +57,12 @@ pub(super) fn link_down(stage: Stage, link: &str) -> Step {
 fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step {
     let (table, chain, text) =
         (rule.table.as_str(), rule.chain.as_str(), known.culprit.as_ref().map(|found| &found.rule));
-    // kube-proxy marks its rules in this way, in nftables and in iptables mode.
-    let is_kube_proxy =
-        (table, chain) == ("kube-proxy", "reject-chain") || text.is_some_and(|text| is_no_endpoints(text));
+    let address = journey.first.destination.ip();
+    if let Some(step) = kube_proxy::explain(table, chain, text.map_or("", String::as_str), address) {
+        return step;
+    }
     match (table, chain) {
-        _ if table == services::TABLE_NAME || is_kube_proxy => no_endpoints(journey),
+        (services::TABLE_NAME, _) => kube_proxy::no_endpoints(address),
         (POLICY_TABLE, _) => by_policy(chain, known.policy),
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
@@ -78,15 +82,18 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
     }
 }
 
-fn is_no_endpoints(rule: &str) -> bool {
-    rule.contains(" has no endpoints\"") || rule.contains(" has no local endpoints\"")
-}
-
-fn no_endpoints(journey: &Journey) -> Step {
-    let detail = format!("the Service address {} has no ready endpoint for this port", journey.first.destination.ip());
-    let remedy = "check the port and protocol, and that the Service's pods are ready: `meshctl services` or \
-                  `kubectl get endpointslices`";
-    Step::ok(Stage::Service, "", detail).failed(Cause::NoEndpoints, remedy)
+/// IPVS and iptables-legacy report no events.
+fn outside_nftables(journey: &Journey, hook: Hook, known: Circumstances) -> Step {
+    let address = journey.first.destination.ip();
+    let is_certain = known.culprit.as_ref().is_some_and(|culprit| culprit.is_certain);
+    if known.is_ipvs_address && known.response == Some(Kind::PortUnreachable) && !is_certain {
+        return kube_proxy::no_endpoints(address);
+    }
+    let by_kube_proxy = known.culprit.as_ref().and_then(|culprit| {
+        let (chain, _) = culprit.rule.strip_prefix("-A ")?.split_once(' ')?;
+        kube_proxy::explain("", chain, &culprit.rule, address)
+    });
+    by_kube_proxy.unwrap_or_else(|| by_other_firewall(hook.name(), known.culprit))
 }
 
 fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>) -> Step {
@@ -168,6 +175,26 @@ mod tests {
         );
         assert_eq!(cause(&lost, Circumstances { dead_link: Some("mw0".into()), ..none() }), Some(Cause::PodLinkDown));
         assert_eq!(cause(&journey(Checkpoint::After(Hook::Postrouting)), none()), None);
+    }
+
+    #[test]
+    fn kube_proxy_is_recognised_without_trace_events() {
+        let (lost, none) = (journey(Checkpoint::Before(Hook::Input)), Circumstances::default);
+        let refused =
+            |is_ipvs_address| Circumstances { is_ipvs_address, response: Some(Kind::PortUnreachable), ..none() };
+        assert_eq!(cause(&lost, refused(true)), Some(Cause::NoEndpoints));
+        assert_eq!(cause(&lost, refused(false)), Some(Cause::Firewall));
+        assert_eq!(cause(&lost, Circumstances { is_ipvs_address: true, ..none() }), Some(Cause::Firewall));
+        for (chain, expected, has_command) in [
+            ("KUBE-SERVICES", Cause::NoEndpoints, false),
+            ("KUBE-FORWARD", Cause::Firewall, false),
+            ("INPUT", Cause::Firewall, true),
+        ] {
+            let (rule, command) = (format!("-A {chain} -j REJECT"), Some("iptables -I".to_owned()));
+            let culprit = Some(Culprit { chain: chain.into(), rule, is_certain: false, command });
+            let End::Dropped(step) = end(&lost, Circumstances { culprit, ..none() }) else { panic!("{chain}") };
+            assert_eq!((step.cause, step.remedy.unwrap().contains("iptables -I")), (Some(expected), has_command));
+        }
     }
 
     #[test]

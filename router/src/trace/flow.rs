@@ -13,7 +13,7 @@ use crate::health::packet::Protocol;
 /// Above Linux's default ephemeral ports, so that a probe does not disturb one of the source's connections.
 pub(super) const CLIENT_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 const UDP_PAYLOAD: &[u8] = b"meshwork trace\n";
 const SEQUENCE: u32 = 0x6d77_7472;
 const WINDOW: u16 = 1024;
@@ -78,19 +78,42 @@ impl Flow {
 
     /// The probe, padded to `size` and not to be fragmented. `None` for addresses of different families.
     pub(super) fn encode(&self, ttl: u8, size: u16) -> Option<Vec<u8>> {
+        let mut payload = self.payload().to_vec();
+        payload.resize(payload.len() + usize::from(size.saturating_sub(self.min_size())), 0);
+        self.encode_with(ttl, &payload)
+    }
+
+    /// A PTR query for the server's own address. A cluster's DNS server answers it without its upstream servers.
+    pub(super) fn encode_reverse_query(&self, ttl: u8) -> Option<Vec<u8>> {
+        const HEADER: &[u8] = b"mw\0\0\0\x01\0\0\0\0\0\0";
+        const ROOT_PTR_IN: &[u8] = b"\0\0\x0c\0\x01";
+        let (labels, zone): (Vec<String>, _) = match self.server.ip() {
+            IpAddr::V4(address) => (address.octets().iter().rev().map(u8::to_string).collect(), "in-addr"),
+            IpAddr::V6(address) => {
+                (format!("{:032x}", address.to_bits()).chars().rev().map(String::from).collect(), "ip6")
+            }
+        };
+        let mut query = HEADER.to_vec();
+        for label in labels.iter().map(String::as_str).chain([zone, "arpa"]) {
+            query.push(label.len() as u8);
+            query.extend(label.as_bytes());
+        }
+        query.extend(ROOT_PTR_IN);
+        self.encode_with(ttl, &query)
+    }
+
+    fn encode_with(&self, ttl: u8, payload: &[u8]) -> Option<Vec<u8>> {
         let ip = match (self.client.ip(), self.server.ip()) {
             (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), ttl),
             (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), ttl),
             _ => return None,
         };
-        let mut payload = self.payload().to_vec();
-        payload.resize(payload.len() + usize::from(size.saturating_sub(self.min_size())), 0);
         let (from, to, mut bytes) = (self.client.port(), self.server.port(), Vec::new());
         let written = match self.protocol {
-            Protocol::Icmp if self.client.is_ipv4() => ip.icmpv4_echo_request(from, 1).write(&mut bytes, &payload),
-            Protocol::Icmp => ip.icmpv6_echo_request(from, 1).write(&mut bytes, &payload),
-            Protocol::Tcp => ip.tcp(from, to, SEQUENCE, WINDOW).syn().write(&mut bytes, &payload),
-            Protocol::Udp => ip.udp(from, to).write(&mut bytes, &payload),
+            Protocol::Icmp if self.client.is_ipv4() => ip.icmpv4_echo_request(from, 1).write(&mut bytes, payload),
+            Protocol::Icmp => ip.icmpv6_echo_request(from, 1).write(&mut bytes, payload),
+            Protocol::Tcp => ip.tcp(from, to, SEQUENCE, WINDOW).syn().write(&mut bytes, payload),
+            Protocol::Udp => ip.udp(from, to).write(&mut bytes, payload),
         };
         written.ok().map(|()| bytes)
     }
@@ -208,6 +231,13 @@ impl Header {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reverse_query_names_the_server() {
+        let (client, server) = (([10, 32, 0, 2], 61_000).into(), ([10, 96, 0, 10], 53).into());
+        let packet = Flow { protocol: Protocol::Udp, client, server }.encode_reverse_query(64).unwrap();
+        assert_eq!(&packet[40..], b"\x0210\x010\x0296\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01");
+    }
 
     #[test]
     fn a_probe_has_the_requested_size_and_matches_its_own_pattern() {

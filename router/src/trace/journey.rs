@@ -1,4 +1,4 @@
-//! Reduces a node's trace events to the way of the latest probe and of its reply.
+//! Reduces a node's trace events to the path of the latest probe and of its reply.
 
 use meshwork_sys::netlink::{Checkpoint, Hook, TableFamily, TraceEvent, TraceRecord, decoders};
 
@@ -6,7 +6,7 @@ use super::flow::{Flow, Header};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::packet::Protocol;
 
-/// One packet's way through one node.
+/// One packet's path through one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Journey {
     id: u32,
@@ -105,8 +105,8 @@ impl Recorder {
     pub(super) fn record(&mut self, event: &TraceEvent) {
         let header = Header::parse(&event.network_header, &event.transport_header);
         let enters = event.record == TraceRecord::Selected(Checkpoint::Before(Hook::Prerouting));
-        let is_under_way = |journey: &&mut Journey| journey.id == event.id && !journey.has_ended() && !enters;
-        if let Some(journey) = self.request.iter_mut().chain(&mut self.reply).find(is_under_way) {
+        let is_in_transit = |journey: &&mut Journey| journey.id == event.id && !journey.has_ended() && !enters;
+        if let Some(journey) = self.request.iter_mut().chain(&mut self.reply).find(is_in_transit) {
             return journey.follow(event, header);
         }
         let (TraceRecord::Selected(checkpoint), Some(header)) = (&event.record, header) else { return };

@@ -5,8 +5,8 @@
 //!
 //! - [`directory`]: what the command's names stand for (sans-I/O)
 //! - [`flow`]: the probe packet, and the patterns that select it and its replies (sans-I/O)
-//! - [`journey`]: kernel events, reduced to one packet's way through one node (sans-I/O)
-//! - [`session`], [`fault`]: one node's tracer, and why that node dropped a packet
+//! - [`journey`]: kernel events, reduced to one packet's path through one node (sans-I/O)
+//! - [`session`], [`fault`], [`kube_proxy`]: one node's tracer, and why that node dropped a packet
 //! - [`verdict`]: the steps of the report (sans-I/O)
 
 mod agent;
@@ -15,6 +15,7 @@ mod directory;
 mod fault;
 mod flow;
 mod journey;
+mod kube_proxy;
 mod lookup;
 mod protocol;
 mod session;

@@ -41,16 +41,25 @@ pub(super) type SessionId = u32;
 pub(super) struct Resolve {
     pub(super) name: String,
     pub(super) namespace: String,
+    /// `name` is `SERVICE.NAMESPACE`, which only the cluster and mesh zones can hold.
+    #[serde(default)]
+    pub(super) is_service: bool,
     pub(super) ipv6: bool,
     pub(super) timeout_ms: u32,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Resolved {
-    /// Where pods send their queries.
+    /// The node's own DNS server.
     pub(super) server: Option<SocketAddr>,
+    /// The `kube-dns` Service, to which Kubernetes pods send their queries.
+    #[serde(default)]
+    pub(super) cluster_servers: Vec<SocketAddr>,
     /// `None` if the step failed.
     pub(super) address: Option<IpAddr>,
+    /// Whether the cluster zone holds the address itself, as opposed to an alias.
+    #[serde(default)]
+    pub(super) is_in_cluster_zone: bool,
     pub(super) step: TraceStep,
 }
 
@@ -87,12 +96,15 @@ pub(super) struct Observe {
     pub(super) wait_ms: u32,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Probe {
     pub(super) size: u16,
     /// The probe expires at the next hop, and only its reply from this node is awaited. It shows which node must watch,
     /// and its conntrack entry keeps later probes on the same Service endpoint.
     pub(super) is_scout: bool,
+    /// Sends a DNS query for the server's own name instead of a packet of `size` bytes.
+    #[serde(default)]
+    pub(super) is_reverse_query: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -150,4 +162,54 @@ pub(super) struct PathFacts {
     pub(super) endpoint: Option<SocketAddr>,
     /// The source node's finding that its own firewall blocks the mesh's port.
     pub(super) blocked_port: Option<String>,
+}
+
+/// A response that may hold remedies. Operators run them as root, so only those of trusted nodes are shown.
+pub(super) trait Remedies {
+    fn discard_remedies(&mut self);
+}
+
+impl Remedies for TraceStep {
+    fn discard_remedies(&mut self) {
+        self.detail = format!("according to that node: {}", self.detail);
+        if let Some(remedy) = &mut self.remedy {
+            *remedy = "not shown, because that node has only its own cluster's secret; run the trace there".to_owned();
+        }
+    }
+}
+
+impl Remedies for Resolved {
+    fn discard_remedies(&mut self) {
+        self.step.discard_remedies();
+    }
+}
+
+impl Remedies for Result<Source, TraceStep> {
+    fn discard_remedies(&mut self) {
+        if let Err(step) = self {
+            step.discard_remedies();
+        }
+    }
+}
+
+impl Remedies for SessionId {
+    fn discard_remedies(&mut self) {}
+}
+
+impl Remedies for Observation {
+    fn discard_remedies(&mut self) {
+        for leg in self.request.iter_mut().chain(&mut self.reply) {
+            if let End::Dropped(step) = &mut leg.end {
+                step.discard_remedies();
+            }
+        }
+    }
+}
+
+impl Remedies for PathFacts {
+    fn discard_remedies(&mut self) {
+        if let Some(finding) = &mut self.blocked_port {
+            finding.truncate(finding.find("; ").unwrap_or(finding.len()));
+        }
+    }
 }

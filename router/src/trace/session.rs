@@ -14,6 +14,7 @@ use meshwork_sys::{Error, Result, sysctl};
 use super::fault::{self, Circumstances};
 use super::flow::{Flow, Kind};
 use super::journey::{Journey, Recorder};
+use super::kube_proxy::IPVS_LINK;
 use super::protocol::{Leg, Observation, Probe};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::firewall::{Culprit, Hook, Interface, Transit};
@@ -84,12 +85,13 @@ impl Session {
         Ok(())
     }
 
-    fn send(&mut self, Probe { size, is_scout }: Probe) -> Result<()> {
+    fn send(&mut self, Probe { size, is_scout, is_reverse_query }: Probe) -> Result<()> {
         let invalid = |reason| Error::invalid("probe to", self.flow.server.to_string(), reason);
         let injector = self.injector.as_ref().ok_or_else(|| invalid("this session only observes"))?;
         let is_forwarded = self.surroundings.pod_links.contains_key(&self.flow.client.ip());
         let ttl = if is_scout { 1 + u8::from(is_forwarded) } else { TTL };
-        let packet = self.flow.encode(ttl, size).ok_or_else(|| invalid("the address families differ"))?;
+        let packet = if is_reverse_query { self.flow.encode_reverse_query(ttl) } else { self.flow.encode(ttl, size) };
+        let packet = packet.ok_or_else(|| invalid("the address families differ"))?;
         self.recorder = Recorder::new(self.flow, 0);
         injector.send(&packet, self.flow.server.ip())
     }
@@ -140,7 +142,9 @@ impl Session {
             false => "net/ipv6/conf/all/forwarding".to_owned(),
         };
         let forwarding_off = sysctl::read(&sysctl).is_ok_and(|value| value == "0").then_some(sysctl);
-        let known = Circumstances { input, output, dead_link, forwarding_off, culprit, policy, response };
+        let is_ipvs_address = !journey.has_ended() && is_ipvs_address(links, destination.ip());
+        let known =
+            Circumstances { input, output, dead_link, forwarding_off, is_ipvs_address, culprit, policy, response };
         Leg {
             first: journey.first,
             last: journey.last,
@@ -148,6 +152,12 @@ impl Session {
             end: fault::end(journey, known),
         }
     }
+}
+
+fn is_ipvs_address(links: &[Link], address: IpAddr) -> bool {
+    let Some(link) = links.iter().find(|link| link.name == IPVS_LINK) else { return false };
+    let assigned = Netlink::connect().and_then(|mut netlink| netlink.addresses(link.index));
+    assigned.is_ok_and(|assigned| assigned.iter().any(|own| own.net.addr() == address))
 }
 
 fn transit(hook: &str, input: &str, output: &str, packet: Packet) -> Option<Transit> {

@@ -25,6 +25,8 @@ pub(super) struct Evidence {
     pub(super) target: Option<Endpoint>,
     /// `None` unless the probe left for the target's node.
     pub(super) at_target: Option<Result<Observation, RpcError>>,
+    /// Whether the target's node accepted the watch, which shows that it was reachable just before the probe.
+    pub(super) is_watched: bool,
     pub(super) path: Option<PathFacts>,
 }
 
@@ -151,8 +153,12 @@ impl Evidence {
         let (is_mesh, backend) = (matches!(request.end, End::Mesh(_)), self.backend().ip());
         let refusal = self.at_target.as_ref().and_then(|result| result.as_ref().err());
         if reply.is_none() && self.at_target.is_some() {
+            let is_down = is_mesh && self.path.as_ref().is_some_and(|path| !path.is_up);
+            if let Some(error) = refusal.filter(|_| self.is_watched && !is_down) {
+                return Ok(unobservable(Stage::Delivery, node, error));
+            }
             let is_silent = refusal.is_none_or(|error| is_mesh && cause_of(error) == Cause::NodeUnreachable);
-            if is_silent || is_mesh && self.path.as_ref().is_some_and(|path| !path.is_up) {
+            if is_silent || is_down {
                 let state = self.path.as_ref().filter(|_| is_mesh).map(|path| format!("; path state: {}", path.reason));
                 let what = if refusal.is_some() { "got no answer from" } else { "did not arrive at" };
                 let detail = format!("the packet left {source} but {what} {node}{}", state.unwrap_or_default());
@@ -243,6 +249,21 @@ impl Evidence {
             }
             _ => Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} came back", kind.name())),
         })
+    }
+
+    /// The failed DNS step, if this query from a pod was dropped or lacks a reply that it needs.
+    pub(super) fn dns_fault(&self, needs_reply: bool) -> Option<Step> {
+        let mut last = self.last_step();
+        if !has_failed(&last) {
+            if !needs_reply || self.at_source.reply.is_some() {
+                return None;
+            }
+            let node = if self.target.is_some() { self.target_node() } else { self.source_node() };
+            last = Step::ok(Stage::Dns, node, format!("no reply from {}", self.target_label()))
+                .failed(Cause::DnsFailure, "check CoreDNS: `kubectl -n kube-system logs -l k8s-app=kube-dns`");
+        }
+        (last.stage, last.detail) = (Stage::Dns, format!("the pod's query to {}: {}", self.flow.server, last.detail));
+        Some(last)
     }
 
     /// The MTU step, for a full-size probe that followed the successful `small` one.
@@ -347,7 +368,7 @@ pub(super) fn diagnose_path(evidence: &Evidence, endpoint: SocketAddr, udp: &Obs
     }
 }
 
-pub(super) fn has_failed(step: &Step) -> bool {
+fn has_failed(step: &Step) -> bool {
     step.status == TraceStatus::Failed
 }
 

@@ -30,7 +30,7 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/netcheck", "Test UDP reachability, NAT and relays")
         .body::<model::Done>()
         .returns::<netcheck::Netcheck>();
-    api.post("/v1/trace", "Send a packet and report each step of its way")
+    api.post("/v1/trace", "Send a packet and report each step of its path")
         .body::<crate::trace::TraceRequest>()
         .returns::<crate::trace::TraceReport>();
     api.post("/v1/seal", "Force encryption to a peer, or stop forcing it")

@@ -48,6 +48,7 @@ fn evidence(at_source: Observation, at_target: Result<Observation, RpcError>) ->
         service: None,
         target: Some(endpoint(2)),
         at_target: Some(at_target),
+        is_watched: false,
         path: None,
     }
 }
@@ -103,6 +104,29 @@ fn a_destination_that_does_not_take_part_gives_a_partial_result() {
         assert!(report.steps.iter().any(|step| summary(step) == (Stage::Delivery, "h2", Some(cause))));
         assert_eq!(evidence(seen(mesh(), None), Err(error)).last_step().cause, Some(if_silent));
     }
+}
+
+#[test]
+fn a_slow_destination_that_accepted_the_watch_is_not_a_path_fault() {
+    let timeout = RpcError::Timeout { peer: "h2".into(), timeout: Duration::ZERO };
+    let slow = Evidence { is_watched: true, ..evidence(seen(mesh(), None), Err(timeout)) };
+    assert_eq!(TraceReport::new(slow.steps()).verdict, TraceVerdict::Inconclusive);
+    assert_eq!(
+        (slow.last_step().status, slow.mtu_step(&healthy()).status),
+        (TraceStatus::Unknown, TraceStatus::Unknown)
+    );
+    assert!(!slow.may_be_loss());
+}
+
+#[test]
+fn the_cluster_dns_server_must_reply() {
+    let query = |reply| {
+        let mut evidence = evidence(seen(mesh(), reply), Ok(seen(pod(), None)));
+        evidence.flow.protocol = Protocol::Udp;
+        evidence
+    };
+    assert_eq!(summary(&query(None).dns_fault(true).unwrap()), (Stage::Dns, "h2", Some(Cause::DnsFailure)));
+    assert_eq!([query(None).dns_fault(false), query(leg(Kind::Datagram, pod())).dns_fault(true)], [None, None]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::fs;
 use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceVerdict};
 use meshwork_lab::Lab;
 
-use super::{finds, finds_nothing, listen, nft_rule, shell, step, trace_until};
+use super::{NFT_UNDO, finds, finds_nothing, listen, nft_rule, shell, step, trace_until};
 
 const RANGE_A: &str = "10.32.0.0/12,fd4d:6573:6877::/48";
 const RANGE_B: &str = "10.64.0.0/12,fd4d:6573:6878::/48";
@@ -44,7 +44,9 @@ fn a_cluster_secret_gives_only_the_source_side() {
     assert!(has_received());
 
     shell(trusted.namespace(), &nft_rule("forward", "tcp dport 80 drop comment \"private\""));
-    finds("another cluster's firewall", trusted, "web db:80", (Stage::Firewall, "h1", Cause::Firewall, "private"));
+    let own =
+        finds("another cluster's firewall", trusted, "web db:80", (Stage::Firewall, "h1", Cause::Firewall, "private"));
+    assert!(own.remedy.unwrap().contains("nft insert"));
     let (report, _) =
         trace_until(limited, "web db:80", |report| report.steps.last().unwrap().cause == Some(Cause::NoReply));
     assert_eq!(step(&report, Stage::Route).node, "h2");
@@ -52,4 +54,15 @@ fn a_cluster_secret_gives_only_the_source_side() {
         !format!("{report:?}").contains("private") && report.steps.iter().all(|step| step.rule.is_none()),
         "{report:#?}"
     );
+
+    // A command from the limited cluster is shown only there.
+    shell(trusted.namespace(), NFT_UNDO);
+    shell(limited.namespace(), &nft_rule("forward", "tcp dport 80 drop"));
+    let expected = (Stage::Firewall, "h2", Cause::Firewall, "tcp dport 80 drop");
+    for (host, arguments, is_shown) in
+        [(trusted, "db web:80", false), (trusted, "web db:80", false), (limited, "web db:80", true)]
+    {
+        let remedy = finds("a firewall in the limited cluster", host, arguments, expected).remedy.unwrap();
+        assert_eq!(remedy.contains("nft insert"), is_shown, "{remedy}");
+    }
 }

@@ -13,6 +13,10 @@ use meshwork_lab::{Host, Namespace, Progress, eventually, took_within};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const TARGET: Duration = Duration::from_secs(10);
+const REPEATS: usize = 3;
+
+/// Keeps repeated traces within the nodes' request rate limit.
+const TRACE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Listens on port 80 in both families. The kernel completes handshakes without `accept`.
 fn listen(place: &Namespace) -> TcpListener {
@@ -56,12 +60,29 @@ fn trace_until(host: &Host, arguments: &str, accepted: impl Fn(&TraceReport) -> 
     found.unwrap()
 }
 
+fn is_clean(report: &TraceReport) -> bool {
+    report.verdict == TraceVerdict::Reachable && report.steps.iter().all(|step| step.status == TraceStatus::Ok)
+}
+
 /// Waits until every step succeeds.
 #[track_caller]
+fn converges(host: &Host, arguments: &str) -> TraceReport {
+    trace_until(host, arguments, is_clean).0
+}
+
+/// Waits until every step succeeds. From then on no trace may report a fault, until several more have been clean.
+#[track_caller]
 fn finds_nothing(host: &Host, arguments: &str) -> TraceReport {
-    let is_clean = |report: &TraceReport| report.steps.iter().all(|step| step.status == TraceStatus::Ok);
-    let (report, _) = trace_until(host, arguments, is_clean);
-    assert_eq!(report.verdict, TraceVerdict::Reachable);
+    let report = converges(host, arguments);
+    let arguments = format!("{arguments} --timeout 30");
+    for _ in 0..REPEATS {
+        let (_, time) = trace_until(host, &arguments, |report| {
+            let has_failed = report.steps.iter().any(|step| step.status == TraceStatus::Failed);
+            assert!(!has_failed, "`trace {arguments}` reports a fault after convergence: {report:#?}");
+            is_clean(report)
+        });
+        std::thread::sleep(TRACE_INTERVAL.saturating_sub(time));
+    }
     report
 }
 
@@ -98,12 +119,12 @@ fn demonstrate(
     (place, inject, undo): (&Namespace, &str, &str),
     expected: Expected<'_>,
 ) {
-    finds_nothing(host, arguments);
+    converges(host, arguments);
     shell(place, inject);
     let remedy = finds(fault, host, arguments, expected).remedy.unwrap();
     if let Some((_, command)) = remedy.split_once("to allow this packet, run `") {
         shell(place, command.split('`').next().unwrap());
-        finds_nothing(host, arguments);
+        converges(host, arguments);
     }
     shell(place, undo);
     finds_nothing(host, arguments);

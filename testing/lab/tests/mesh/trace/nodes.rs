@@ -11,7 +11,7 @@ use meshwork_lab::topology::HostNumber;
 use meshwork_lab::{Host, Lab, Namespace, Pod};
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
 
-use super::{NFT_UNDO, demonstrate, finds, finds_nothing, listen, nft_rule, run, shell, step};
+use super::{NFT_UNDO, converges, demonstrate, finds, finds_nothing, listen, nft_rule, run, shell, step};
 use crate::support::{wait_for_direct_paths, wait_until};
 
 const WEB_TO_DB: &str = "web db:80";
@@ -203,6 +203,18 @@ fn names_and_services(lab: &Lab, db: &Pod, outside: Ipv4Addr) {
     export(lab.host(2), endpoints);
     finds_nothing(h3, "web shop/api:8080");
 
+    // kube-proxy's rule for a Service without endpoints.
+    let inject = format!(
+        "iptables-legacy -N KUBE-SERVICES; iptables-legacy -A FORWARD -j KUBE-SERVICES; iptables-legacy -A KUBE-SERVICES \
+         -d {outside} -p tcp --dport 80 -m comment --comment 'shop/db has no endpoints' -j REJECT"
+    );
+    let fault = (lab.host(1).namespace(), &inject[..], "iptables-legacy -F KUBE-SERVICES");
+    let expected = (Stage::Service, "h1", Cause::NoEndpoints, "no ready endpoint");
+    demonstrate("kube-proxy with iptables-legacy", h3, &format!("web {outside}:80"), fault, expected);
+
+    // The upstream server answers every query, including one for `typo.shop.`.
+    finds("a missing Service", h3, "web shop/typo:80", (Stage::Dns, "h1", Cause::UnknownName, "typo"));
+    converges(h3, "web typo.shop:80");
     finds("an unknown name", h3, "web missing:80", (Stage::Dns, "h1", Cause::UnknownName, "missing"));
     let inject = nft_rule("input", "iifname \"mw*\" udp dport 53 drop");
     let (place, expected) = (lab.host(1).namespace(), (Stage::Dns, "h1", Cause::Firewall, "udp dport 53 drop"));
@@ -228,7 +240,7 @@ fn policies(lab: &Lab) {
             .iter()
             .all(|stage| step(report, *stage).detail.contains("no policy restricts"))
     };
-    wait_until("both policy controllers", || is_enforced(&finds_nothing(h3, WEB_TO_DB)));
+    wait_until("both policy controllers", || is_enforced(&converges(h3, WEB_TO_DB)));
     for (direction, stage, node) in [("Ingress", Stage::IngressPolicy, "h2"), ("Egress", Stage::EgressPolicy, "h1")] {
         let name = format!("deny-{}", direction.to_lowercase());
         let policy = format!(
@@ -246,6 +258,8 @@ fn policies(lab: &Lab) {
 fn rejects_bad_input(host: &Host) {
     for (arguments, message) in [
         ("nobody db", "no pod or node"),
+        ("web shop/api", "use shop/api:PORT"),
+        ("web api.shop.svc.clusterset.local.", "without a port"),
         ("web db --udp", "needs a destination port"),
         ("web db --size 9000", "the size must be"),
         ("web db --size 1", "the size must be"),
