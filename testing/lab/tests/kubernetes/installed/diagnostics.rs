@@ -1,39 +1,102 @@
 //! The diagnostic commands of `kubectl meshwork`, behind kube-proxy and CoreDNS.
 
+use std::time::Instant;
+
 use meshwork_api::netcheck::{Netcheck, Udp};
-use meshwork_api::trace::{TraceCause, TraceReport, TraceStage, TraceStatus, TraceVerdict};
-use meshwork_lab::{Progress, eventually};
+use meshwork_api::trace::{TraceCause, TraceReport, TraceStage, TraceStatus, TraceStep, TraceVerdict};
+use meshwork_lab::{Progress, eventually, took};
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
 use super::cluster::Cluster;
+use super::kubeadm::Networks;
 
 /// Needs the DaemonSet and the Service `web`.
 pub(super) fn find_faults_and_nothing_else(cluster: &Cluster<'_>) {
     let pods = cluster.pods("app=web");
     let [(source, _), (destination, _), _] = &pods[..] else { panic!("{pods:?}") };
+    let started_at = Instant::now();
     the_underlay_works(cluster);
     the_connectivity_test_passes(cluster);
     for target in ["web:80", "web.default.svc.cluster.local:80", &format!("{destination}:8080")] {
         let report = trace(cluster, source, target);
         assert_eq!(report.verdict, TraceVerdict::Reachable, "{report:#?}");
         assert!(report.steps.iter().all(|step| step.status == TraceStatus::Ok), "{report:#?}");
+        assert_eq!(report.steps[0].detail.contains("kube-dns"), target.ends_with(":80"), "{report:#?}");
         let is_translated = report.steps.iter().any(|step| step.stage == TraceStage::Service);
         assert_eq!(is_translated, target.ends_with(":80"), "{report:#?}");
     }
 
-    let empty = json!({ "selector": { "app": "none" }, "ports": [{ "port": 80 }] });
-    cluster.apply(&json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "empty" }, "spec": empty }));
+    trace_explains_kube_proxy(cluster);
+    trace_checks_the_path_to_coredns(cluster, source);
     let deny = json!({ "podSelector": {}, "policyTypes": ["Ingress"] });
-    let (version, metadata) = ("networking.k8s.io/v1", json!({ "name": "deny" }));
-    cluster.apply(&json!({ "apiVersion": version, "kind": "NetworkPolicy", "metadata": metadata, "spec": deny }));
-    wait_for_cause(cluster, source, "default/empty:80", TraceCause::NoEndpoints);
+    apply_policy(cluster, "deny", &deny);
     wait_for_cause(cluster, source, "missing.default.svc.cluster.local:80", TraceCause::UnknownName);
     let denied = wait_for_cause(cluster, source, &format!("{destination}:8080"), TraceCause::Policy);
     assert!(serde_json::to_string(&denied).unwrap().contains("default/deny"), "{denied:#?}");
     flows_name_pods_services_and_policies(cluster);
-    cluster.kubectl(&["delete", "networkpolicy/deny", "service/empty"]);
+    cluster.kubectl(&["delete", "networkpolicy/deny"]);
     the_report_and_the_page_work(cluster);
+    took("the diagnostic commands were checked", started_at.elapsed());
+}
+
+fn apply_policy(cluster: &Cluster<'_>, name: &str, spec: &Value) {
+    let (version, metadata) = ("networking.k8s.io/v1", json!({ "name": name }));
+    cluster.apply(&json!({ "apiVersion": version, "kind": "NetworkPolicy", "metadata": metadata, "spec": spec }));
+}
+
+/// kube-proxy uses nftables on h1 and iptables on h2.
+fn trace_explains_kube_proxy(cluster: &Cluster<'_>) {
+    let [on_h1, on_h2, on_h3] = ["h1", "h2", "h3"].map(|node| {
+        let selector = format!("--field-selector=spec.nodeName={node}");
+        cluster.kubectl(&["get", "pods", "-l", "app=web", &selector, "-o", "jsonpath={.items[0].metadata.name}"])
+    });
+    cluster.kubectl(&["label", "pod", &on_h3, "only=h3"]);
+    for (name, only, policy) in [("empty", "none", "Cluster"), ("local", "h3", "Local")] {
+        let ports = json!([{ "port": 80, "targetPort": 8080 }]);
+        let spec = json!({ "selector": { "only": only }, "ports": ports, "internalTrafficPolicy": policy });
+        cluster.apply(&json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec }));
+    }
+    for (source, target, text) in [
+        (&on_h1, "default/empty:80", "no ready endpoint for this port"),
+        (&on_h2, "default/empty:80", "no ready endpoint for this port"),
+        (&on_h1, "default/local:80", "Local traffic policy"),
+        (&on_h2, "default/local:80", "Local traffic policy"),
+        (&on_h1, "default/web:81", "no such port"),
+    ] {
+        wait_for_trace(cluster, source, target, |last| {
+            (last.stage, last.cause) == (TraceStage::Service, Some(TraceCause::NoEndpoints))
+                && last.detail.contains(text)
+        });
+    }
+    wait_for_trace(cluster, &on_h3, "default/local:80", is_complete);
+    cluster.kubectl(&["delete", "service/empty", "service/local"]);
+
+    for target in ["default/web", &cluster.cluster_ip("web")] {
+        let output = cluster.shell(&[format!("kubectl meshwork trace default/{on_h1} {target} 2>&1 || echo code $?")]);
+        // kubectl prints meshctl's exit code, and the plugin exits with 1 for any failure.
+        assert!(output.contains("without a port") && output.ends_with("exit code 2\ncode 1\n"), "{output}");
+    }
+}
+
+/// An egress policy that lacks port 53 fails the DNS step, although the node itself resolves the name.
+fn trace_checks_the_path_to_coredns(cluster: &Cluster<'_>, source: &str) {
+    let allow = |ports: Value| {
+        let egress = json!([{ "to": [{ "namespaceSelector": {} }], "ports": ports }]);
+        apply_policy(cluster, "egress", &json!({ "podSelector": {}, "policyTypes": ["Egress"], "egress": egress }));
+    };
+    allow(json!([{ "port": 8080 }]));
+    let kube_dns = format!("query to {}:53", Networks::DUAL_STACK.dns);
+    wait_for_trace(cluster, source, "web:80", |last| {
+        (last.stage, last.cause) == (TraceStage::Dns, Some(TraceCause::Policy)) && last.detail.contains(&kube_dns)
+    });
+    allow(json!([{ "port": 8080 }, { "port": 53, "protocol": "UDP" }]));
+    wait_for_trace(cluster, source, "web:80", is_complete);
+    cluster.kubectl(&["delete", "networkpolicy/egress"]);
+}
+
+fn is_complete(last: &TraceStep) -> bool {
+    (last.stage, last.status) == (TraceStage::Mtu, TraceStatus::Ok)
 }
 
 /// The JSON output of a command, whatever its exit code.
@@ -65,11 +128,20 @@ fn trace(cluster: &Cluster<'_>, source: &str, target: &str) -> TraceReport {
     serde_json::from_str(&output).unwrap_or_else(|error| panic!("trace to {target}: {error}: {output}"))
 }
 
-/// Waits for kube-proxy and the policy controller to apply the fault.
 fn wait_for_cause(cluster: &Cluster<'_>, source: &str, target: &str, cause: TraceCause) -> TraceReport {
-    eventually(TIMEOUT / 4, &format!("a trace to {target} that finds {cause:?}"), || {
+    wait_for_trace(cluster, source, target, |last| last.status == TraceStatus::Failed && last.cause == Some(cause))
+}
+
+/// Waits for kube-proxy and the policy controller to apply a change, which shows in a trace's last step.
+fn wait_for_trace(
+    cluster: &Cluster<'_>,
+    source: &str,
+    target: &str,
+    is_expected: impl Fn(&TraceStep) -> bool,
+) -> TraceReport {
+    eventually(TIMEOUT / 4, &format!("the expected trace from {source} to {target}"), || {
         let report = trace(cluster, source, target);
-        let is_found = report.steps.iter().any(|step| step.status == TraceStatus::Failed && step.cause == Some(cause));
+        let is_found = report.steps.last().is_some_and(&is_expected);
         Ok(if is_found { Progress::Done(report) } else { Progress::Missing(format!("{report:#?}")) })
     })
     .unwrap()
@@ -103,7 +175,7 @@ fn the_report_and_the_page_work(cluster: &Cluster<'_>) {
         kubectl meshwork report "$directory/report.tar.gz" >/dev/null
         tar -tzf "$directory/report.tar.gz"
         timeout 60 sh -c 'until grep -q token "$0"; do sleep 0.1; done' "$directory/url"
-        printf 'GET /api/snapshot HTTP/1.0\r\nHost: 127.0.0.1:18080\r\nAuthorization: Bearer %s\r\n\r\n' \
+        printf 'GET /snapshot HTTP/1.0\r\nHost: 127.0.0.1:18080\r\nAuthorization: Bearer %s\r\n\r\n' \
             "$(sed 's/.*token=//' "$directory/url")" | socat -t30 - TCP:127.0.0.1:18080,shut-none
     "#;
     let output = cluster.shell(&[script.to_owned()]);
