@@ -27,6 +27,9 @@ const MAX_NAME_BYTES: usize = 512;
 /// Probes per packet size, so that a single loss is not reported as a fault.
 const ATTEMPTS: usize = 2;
 
+/// Linux sends one ICMP error per second to a host, and the tunnel's own packets to a dead daemon compete for them.
+const UNDERLAY_ATTEMPTS: usize = 5;
+
 /// The time limit is divided by these for the wait for a reply, for a request to a node and for DNS.
 const REPLY_SHARE: u32 = 12;
 const CALL_SHARE: u32 = 5;
@@ -228,7 +231,13 @@ impl Trace<'_> {
         let endpoint = path.endpoint?;
         let probe = async |protocol| {
             let (session, _) = self.open_source(None, protocol, endpoint).await.ok()?;
-            self.send(&session, Probe::default()).await.ok()
+            let mut seen = self.send(&session, Probe::default()).await.ok()?;
+            for _ in 1..UNDERLAY_ATTEMPTS {
+                if seen.reply.is_none() {
+                    seen = self.send(&session, Probe::default()).await.unwrap_or(seen);
+                }
+            }
+            Some(seen)
         };
         let (udp, echo) = tokio::join!(probe(Protocol::Udp), probe(Protocol::Icmp));
         Some(diagnose_path(evidence, endpoint, &udp?, &echo?))
