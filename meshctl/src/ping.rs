@@ -1,11 +1,12 @@
 //! `meshctl ping`: probes the data path to a peer.
 
+use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use meshwork_api::client::Client;
-use meshwork_api::model::API_VERSION;
+use meshwork_api::model::{API_VERSION, PeerState, Peers};
 use meshwork_api::netcheck::{Ping, PingReply};
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
 pub(crate) struct PingArguments {
-    /// Nickname or ID prefix
+    /// Nickname, ID prefix, or host or overlay address
     peer: String,
     /// Number of probes, two per second; --timeout can end the series earlier
     #[arg(short, long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -38,7 +39,8 @@ struct PingSeries {
 
 /// Text is printed as replies arrive, JSON and YAML at the end.
 pub(crate) fn run(global: &Global, client: &Client, arguments: &PingArguments) -> anyhow::Result<bool> {
-    let (client, request) = (client.clone().with_timeout(REQUEST_TIMEOUT), Ping { peer: arguments.peer.clone() });
+    let (client, request) =
+        (client.clone().with_timeout(REQUEST_TIMEOUT), Ping { peer: peer_name(client, &arguments.peer)? });
     let (start, mut probes) = (Instant::now(), Vec::new());
     let (mut next, is_text) = (start, matches!(global.output, Format::Table | Format::Wide));
     while probes.len() < arguments.count as usize && global.explicit_timeout().is_none_or(|limit| next < start + limit)
@@ -59,6 +61,17 @@ pub(crate) fn run(global: &Global, client: &Client, arguments: &PingArguments) -
     Ok(received > 0)
 }
 
+/// Replaces an address by the ID of its peer. Several hosts behind one NAT share an address, which then names none of them.
+fn peer_name(client: &Client, given: &str) -> anyhow::Result<String> {
+    let Ok(address) = given.parse::<IpAddr>() else { return Ok(given.to_owned()) };
+    let mut peers = client.get::<Peers>("/v1/peers")?.peers;
+    peers.retain(|peer| {
+        let has_address = peer.overlay.contains(&address) || peer.endpoints.iter().any(|at| at.ip() == address);
+        peer.nickname == given || has_address && peer.state != PeerState::Removed
+    });
+    Ok(if let [peer] = &peers[..] { peer.id.to_string() } else { given.to_owned() })
+}
+
 fn line(PingReply { rtt_us, path, relays }: &PingReply) -> String {
     let peer = table::peer(Width::Normal, &path.peer, &path.nickname);
     let route = table::route(path, |id| {
@@ -71,7 +84,7 @@ fn line(PingReply { rtt_us, path, relays }: &PingReply) -> String {
     };
     let text = match rtt_us {
         Some(rtt) => format!("reply from {peer}: {}, {route}, MTU {}, {encryption}", round_trip(*rtt), path.mtu),
-        None if path.up => format!("no reply from {peer} on the path {route}"),
+        None if path.up => format!("no reply from {peer} ({route})"),
         None => format!("no reply from {peer}: {}", path.reason),
     };
     sanitize(&text) + "\n"

@@ -100,16 +100,20 @@ impl Report {
         };
         let sampled = sample.nodes.iter().zip(setups).map(|(peer, setup)| node(peer, setup.state, &setup.reason));
         let excluded = sample.excluded.iter().map(|peer| match peer.refused.as_str() {
-            "" => node(peer, NodeState::Dead, "no node has a link to it; restart it, or run `meshctl peer remove`"),
+            "" => node(
+                peer,
+                NodeState::Dead,
+                "no node has a link to it; if it is gone for good, run `meshctl peer remove`",
+            ),
             reason => node(peer, NodeState::Refused, reason),
         });
         let nodes: Vec<_> = sampled.chain(excluded).collect();
 
         let mut rows = Vec::new();
-        for node in nodes.iter().take(sample.nodes.len()) {
+        for node in nodes.iter().filter(|node| node.state != NodeState::Refused) {
             let (verdict, detail) = match node.state {
                 NodeState::Tested => (Verdict::Passed, "created"),
-                NodeState::Failed => (Verdict::Failed, node.reason.as_str()),
+                NodeState::Failed | NodeState::Dead => (Verdict::Failed, node.reason.as_str()),
                 NodeState::Outdated => (Verdict::Skipped, "the node is too old, so it is only pinged"),
                 _ => (Verdict::Skipped, "the node does not trust this cluster, so it is only pinged"),
             };
@@ -150,7 +154,10 @@ impl Report {
             if lines.is_empty() { String::new() } else { format!("{}\n{body}", style::heading(title)) }
         };
         let lines = |verdict| self.with(verdict).map(Row::line).collect();
-        let untested = self.nodes.iter().filter(|node| ![NodeState::Tested, NodeState::Failed].contains(&node.state));
+        let untested = self
+            .nodes
+            .iter()
+            .filter(|node| ![NodeState::Tested, NodeState::Failed, NodeState::Dead].contains(&node.state));
         let untested = untested.map(|node| format!("{} ({}): {}", node.name, variant_name(&node.state), node.reason));
         let sections = [
             self.coverage(),

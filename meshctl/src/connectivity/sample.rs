@@ -51,7 +51,7 @@ impl Sample {
         Self::new(peers, nodes.collect(), excluded.cloned().collect())
     }
 
-    /// Takes exactly these nodes, so a dead one fails the test.
+    /// Takes exactly these nodes.
     pub(super) fn named(peers: &[Peer], names: &[String]) -> anyhow::Result<Self> {
         let mut nodes = BTreeMap::new();
         for name in names {

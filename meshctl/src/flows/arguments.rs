@@ -43,7 +43,7 @@ pub(crate) struct FlowsArguments {
     #[arg(long, value_parser = protocol)]
     protocol: Option<String>,
     /// Match a verdict
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     verdict: Option<VerdictArgument>,
     /// Print the data of the service map once. The kubectl plugin runs this in a node's pod
     #[arg(long, hide = true)]
@@ -67,7 +67,8 @@ impl FlowsArguments {
 
     pub(super) fn filter(&self) -> FlowFilter {
         FlowFilter {
-            pod: self.pod.clone(),
+            // The table prints pods as POD@NODE.
+            pod: self.pod.as_ref().map(|pod| pod.split_once('@').map_or(pod.as_str(), |(pod, _)| pod).to_owned()),
             namespace: self.namespace.clone(),
             address: self.address,
             port: self.port,

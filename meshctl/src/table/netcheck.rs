@@ -13,16 +13,16 @@ pub(crate) fn netcheck(report: &Netcheck, width: Width) -> String {
         ("UDP", udp(report)),
         ("Inbound", inbound(report)),
         ("NAT", nat(report).to_owned()),
-        ("Seen as", list(report.reflexive.iter().map(reflexive))),
+        ("Reflexive", list(report.reflexive.iter().map(reflexive))),
         ("Relays", relays),
     ];
     lines.extend(report.failing_targets.iter().map(|target| ("Target", target.clone())));
     let line = |(label, text): (&str, String)| {
-        format!("{label:>7}: {}\n", if text.is_empty() { "none".into() } else { sanitize(&text) })
+        format!("{label:>9}: {}\n", if text.is_empty() { "none".into() } else { sanitize(&text) })
     };
     let mut text: String = lines.into_iter().map(line).collect();
     if !report.peers.is_empty() {
-        let header = ["PEER", "PATH", "RTT", "SEES", "INBOUND", "RELAY LIMIT", "ERROR"];
+        let header = ["PEER", "PATH", "RTT", "REFLEXIVE", "INBOUND", "RELAY LIMIT", "ERROR"];
         text += &format!("\n{}", columns(header, report.peers.iter().map(|tested| row(tested, width))));
     }
     if report.untested > 0 {
@@ -36,7 +36,8 @@ fn udp(report: &Netcheck) -> String {
     match report.udp {
         Udp::Works => format!("works; direct paths to {direct} of {}", count(report.peers.len(), "peer")),
         Udp::Blocked => format!(
-            "no peer answers directly; check that the peers are running, and that firewalls allow UDP port {}",
+            "no peer answers directly; check that the peers are running and that firewalls allow UDP port {}; \
+             `meshctl status` names a blocking chain on this host",
             report.port
         ),
         Udp::Unknown => "not tested, because this node has no peers".to_owned(),

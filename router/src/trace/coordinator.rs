@@ -69,7 +69,7 @@ pub(crate) async fn run(
     let deadline = Instant::now() + limit;
     let (nodes, peers) = (node.all_node_pods().await?, node.peers().await?.peers);
     let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
-    let unknown = || TraceError::Invalid(format!("the source {} is no pod or node of this mesh", request.source));
+    let unknown = || TraceError::Invalid(format!("the source {} is not a pod or node of this mesh", request.source));
     let source = directory.endpoint(&request.source)?.ok_or_else(unknown)?;
     let is_cluster_service = match dns.filter(|_| directory.is_only_remote(&request.destination)) {
         Some(dns) => {

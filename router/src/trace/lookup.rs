@@ -30,7 +30,7 @@ pub(super) async fn resolve(dns: Option<&Dns>, request: Resolve) -> Result<Resol
     let step = |detail| TraceStep::ok(TraceStage::Dns, "", detail);
     let step = match &found {
         Ok(Found { name, address, .. }) => step(format!("{} is {address}", name.trim_end_matches('.'))),
-        Err(Failure::NoAddress) => step(format!("{name} is no pod or node, and has no {kind} record"))
+        Err(Failure::NoAddress) => step(format!("{name} is not a pod or node, and has no {kind} record"))
             .failed(TraceCause::UnknownName, "check the name and address family; see `meshctl dns list`"),
         Err(Failure::Server(what)) => {
             let status = dns.status();

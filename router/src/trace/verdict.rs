@@ -238,7 +238,7 @@ impl Evidence {
             Kind::Reset | Kind::PortUnreachable if is_from_target && self.flow.protocol != Protocol::Icmp => {
                 let port = self.backend().port();
                 let remedy = format!(
-                    "start a server on port {port}, not bound to loopback only; a firewall in {sender} that rejects the port looks the same"
+                    "start a server on port {port} for this protocol and IP family, not only on loopback; a firewall in {sender} that rejects the port looks the same"
                 );
                 step.failed(Cause::NoListener, remedy)
             }

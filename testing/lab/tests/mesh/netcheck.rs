@@ -70,7 +70,7 @@ fn ping_measures_the_path_in_use_and_reports_silence() {
     let PingReply { rtt_us, path, .. } = ping(host, "h3");
     assert!(path.kind == PathKind::Direct && path.cipher.is_some() && path.mtu < 1400, "{path:?}");
     assert!(Duration::from_micros(rtt_us.unwrap()) >= 2 * delay, "{rtt_us:?}");
-    let (is_success, text) = run(host, &["ping", "h3", "-c", "2"]);
+    let (is_success, text) = run(host, &["ping", &lab.host(3).underlay()[0].to_string(), "-c", "2"]);
     println!("{text}");
     assert!(
         is_success && text.contains("(h3): ") && text.contains(", encrypted (") && text.contains("2 sent"),

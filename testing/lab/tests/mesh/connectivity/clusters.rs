@@ -78,7 +78,7 @@ fn a_cluster_with_its_own_secret_is_tested_but_controls_no_endpoint_elsewhere() 
 
 #[test]
 #[ignore = "takes minutes: make test-long"]
-fn a_silent_node_fails_and_a_dead_one_is_listed() {
+fn a_silent_or_dead_node_fails_the_test_unless_other_nodes_are_named() {
     let lab = Lab::build("testdead").unwrap().hosts(3).up().unwrap();
     lab.host(3).kill().unwrap();
     let report = Report::of(lab.host(1), &[]);
@@ -90,7 +90,9 @@ fn a_silent_node_fails_and_a_dead_one_is_listed() {
     })
     .unwrap();
     let report = Report::of(lab.host(1), &[]);
-    assert!(report.passed && report.states() == ["tested", "tested", "dead"] && report.sample["pairs"] == 4);
+    assert!(!report.passed && report.states() == ["tested", "tested", "dead"] && report.sample["pairs"] == 4);
+    assert_eq!(report.with("failed"), ["h3 endpoints".to_owned()].into());
+    assert!(Report::of(lab.host(1), &["--nodes", "h1,h2"]).passed);
     let output = start(lab.host(1), &["--nodes", "h1,h3"]).wait_with_output().unwrap();
     let table = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.code() == Some(1) && table.contains("h3: endpoints: cannot send a request to h3"), "{table}");

@@ -257,7 +257,7 @@ fn policies(lab: &Lab) {
 
 fn rejects_bad_input(host: &Host) {
     for (arguments, message) in [
-        ("nobody db", "no pod or node"),
+        ("nobody db", "not a pod or node"),
         ("web shop/api", "use shop/api:PORT"),
         ("web api.shop.svc.clusterset.local.", "without a port"),
         ("web db --udp", "needs a destination port"),
