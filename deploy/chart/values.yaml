@@ -35,6 +35,14 @@ ipamRecovery: ""
 # reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
+# Networks that every node of this cluster makes reachable from the mesh, such as [10.1.0.0/16]; see
+# docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
+advertiseRoutes: []
+routeKeepSource: false
+
+# Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
+acceptRoutes: []
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 

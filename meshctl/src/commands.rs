@@ -54,6 +54,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             Ok(report.udp != Udp::Blocked)
         }
         Command::Trace(arguments) => crate::trace::run(global, arguments),
+        Command::Routes => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
         Command::Invite(arguments) => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),

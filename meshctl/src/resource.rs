@@ -7,7 +7,7 @@ use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
     ClusterState, Clusters, ConnectionState, Connections, Ipam, IpamState, Multicast, PathsReport, PeerState, Peers,
-    Status,
+    RouteState, Status, SubnetRoutes,
 };
 use meshwork_api::service::Services;
 use serde::Serialize;
@@ -91,6 +91,16 @@ impl Resource for PathsReport {
         let (paths, idle) = (&self.paths.paths, self.idle.len());
         let (up, all) = (paths.iter().filter(|path| path.up).count(), paths.len());
         (all == 0 || up + idle < all).then(|| format!("paths to all peers: {up} of {all} are up"))
+    }
+}
+
+impl Resource for SubnetRoutes {
+    const ROUTE: &str = "/v1/routes";
+
+    fn awaited(&self) -> Option<String> {
+        let is_unused = self.routes.iter().all(|route| route.state == RouteState::Unused);
+        let problem = self.problems.first().map(|problem| format!("working subnet routes: {problem}"));
+        problem.or_else(|| is_unused.then(|| "an accepted or advertised subnet route".to_owned()))
     }
 }
 

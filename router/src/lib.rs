@@ -9,6 +9,7 @@
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
 //! - `rpc`: encrypted requests between nodes
+//! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
 //! [`api`], [`tasks`], `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
@@ -40,6 +41,7 @@ mod rpc;
 mod runtime_files;
 pub mod services;
 mod store;
+mod subnets;
 pub mod takeover;
 pub mod tasks;
 #[cfg(test)]

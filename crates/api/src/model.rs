@@ -5,6 +5,7 @@ mod links;
 mod multicast;
 mod paths;
 mod reports;
+mod subnet_routes;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,6 +20,7 @@ pub use paths::{
 };
 pub use reports::{PathsReport, RemovalReport, StatusReport};
 use serde::{Deserialize, Serialize};
+pub use subnet_routes::{AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};
 
 pub use crate::compat::model::*;
 #[cfg(test)]

@@ -70,6 +70,15 @@ spec:
         {{- with .Values.nodeEncryption }}
         - { name: MESHD_NODE_ENCRYPTION, value: {{ quote . }} }
         {{- end }}
+        {{- with .Values.advertiseRoutes }}
+        - { name: MESHD_ADVERTISE_ROUTE, value: {{ join "," . | quote }} }
+        {{- end }}
+        {{- with .Values.routeKeepSource }}
+        - { name: MESHD_ROUTE_KEEP_SOURCE, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.acceptRoutes }}
+        - { name: MESHD_ACCEPT_ROUTE, value: {{ join "," . | quote }} }
+        {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
         {{- end }}

@@ -150,6 +150,10 @@ pub(crate) enum Command {
     /// node. --timeout defaults to 9 s and is at most 60 s. Exits with 1 unless the destination is reachable.
     #[command(after_help = examples(&["trace shop/web shop/db:5432", "trace node-1 192.0.2.53:53 --udp"]))]
     Trace(crate::trace::TraceArguments),
+    /// List subnet routes, their advertisers and why any is unused
+    ///
+    /// With --wait, waits until a route is up or advertised and no problem is reported.
+    Routes,
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.

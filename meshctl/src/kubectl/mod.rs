@@ -41,6 +41,7 @@ const READ_ONLY: &[(&str, &[&str])] = &[
     ("connections", &[]),
     ("paths", &[]),
     ("netcheck", &[]),
+    ("routes", &[]),
     ("events", &[]),
     ("version", &[]),
     ("ipam", &["status", "check"]),

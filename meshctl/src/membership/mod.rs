@@ -8,6 +8,7 @@ mod admission;
 mod invitation;
 mod paths;
 mod rollback;
+mod routes;
 mod service;
 
 use std::fs::File;
@@ -50,6 +51,8 @@ pub(crate) struct JoinArguments {
     /// Return once the daemon has started, for peers that are not running yet
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    routes: routes::RouteArguments,
 }
 
 /// Runs `meshctl join`.
@@ -129,6 +132,7 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
     if let Some(cluster) = &arguments.cluster {
         text.push_str(&format!("cluster = {}\n", quoted(cluster)?));
     }
+    text.push_str(&arguments.routes.settings()?);
     paths::write(&config, &text, 0o644)
 }
 
@@ -263,6 +267,7 @@ mod tests {
             ipam_range: vec![],
             no_dns: false,
             no_wait: false,
+            routes: routes::RouteArguments::default(),
         }
     }
 

@@ -14,7 +14,7 @@ use super::{Content, ReportArguments, Source};
 use crate::table::{self, Width};
 
 /// Routes below `/v1`. Responses are stored unparsed, which keeps the fields of a newer daemon.
-const ROUTES: [&str; 16] = [
+const ROUTES: [&str; 17] = [
     "version",
     "status",
     "health",
@@ -23,6 +23,7 @@ const ROUTES: [&str; 16] = [
     "connections",
     "links",
     "paths",
+    "routes",
     "ipam",
     "ipam/check",
     "pods",

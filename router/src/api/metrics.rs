@@ -16,8 +16,8 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::dns_metrics;
 use super::slots::Slots;
+use super::{dns_metrics, subnet_routes};
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
 use crate::observe::health::sort_causes_first;
@@ -83,6 +83,7 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);
     }
+    subnet_routes::register(&mut registry, node.subnet_metrics().await.ok().flatten());
     match encode(&mut text, &registry) {
         Ok(()) => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -149,7 +150,10 @@ fn register_work(registry: &mut Registry, work: Work) {
 }
 
 /// One gauge for each value of `label`.
-fn gauges(label: &str, counts: impl IntoIterator<Item = (String, u64)>) -> Family<[(&str, String); 1], Gauge> {
+pub(super) fn gauges(
+    label: &str,
+    counts: impl IntoIterator<Item = (String, u64)>,
+) -> Family<[(&str, String); 1], Gauge> {
     let family = Family::<_, Gauge>::default();
     for (value, count) in counts {
         family.get_or_create(&[(label, value)]).set(i64::try_from(count).unwrap_or(i64::MAX));
@@ -158,7 +162,7 @@ fn gauges(label: &str, counts: impl IntoIterator<Item = (String, u64)>) -> Famil
 }
 
 /// The JSON spelling of a state.
-fn variant_name<T: serde::Serialize>(state: &T) -> String {
+pub(super) fn variant_name<T: serde::Serialize>(state: &T) -> String {
     match serde_json::to_value(state) {
         Ok(serde_json::Value::String(name)) => name,
         _ => "unknown".to_owned(),

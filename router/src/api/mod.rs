@@ -22,6 +22,7 @@ mod routes;
 mod services;
 mod slots;
 mod streams;
+mod subnet_routes;
 mod takeover;
 mod trace;
 

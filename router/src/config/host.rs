@@ -6,7 +6,7 @@ use clap::{Args, Parser, ValueEnum};
 use ipnet::IpNet;
 use meshwork_logging::LogFormat;
 
-use super::{ConfigError, Flags, NodeEncryption, PodSettings, RecoverySettings, help};
+use super::{ConfigError, Flags, NodeEncryption, PodSettings, RecoverySettings, SubnetSettings, help};
 
 /// The list is rewritten with every change of the guard rules.
 const MAX_ALLOWED_SOURCES: usize = 1024;
@@ -70,6 +70,9 @@ pub struct HostSettings {
 
     #[command(flatten)]
     pub(crate) node_encryption: NodeEncryption,
+
+    #[command(flatten)]
+    pub(crate) subnets: SubnetSettings,
 }
 
 impl HostSettings {
@@ -78,6 +81,7 @@ impl HostSettings {
             let message = format!("more than {MAX_ALLOWED_SOURCES} entries; use shorter prefixes");
             return Err(ConfigError::value("--allow-source", message));
         }
+        self.subnets.validate()?;
         self.node_encryption.validate()
     }
 }

@@ -13,6 +13,7 @@ mod pods;
 mod recovery;
 mod resolve;
 mod ring_start;
+mod subnet_routes;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,6 +32,9 @@ pub(crate) use node_encryption::{ExemptPort, NodeEncryption};
 pub use pods::PodSettings;
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
+#[doc(hidden)]
+pub use subnet_routes::canonical_accept_rule;
+pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, SubnetSettings};
 
 pub use crate::compat::config::*;
 

@@ -214,7 +214,7 @@ async fn run(
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();
     let stop = stop_requested(signals.terminate, signals.interrupt);
-    let ended = node::run_with(parts, &settings.0.node_encryption, requests, link_events, address_events, stop).await;
+    let ended = node::run_with(parts, settings.0, requests, link_events, address_events, stop).await;
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
         let _ = takeover_task.await;

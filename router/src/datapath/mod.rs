@@ -7,6 +7,7 @@ pub(crate) mod host_reader;
 pub mod kernel;
 pub(crate) mod node_addresses;
 pub(crate) mod pods;
+pub(crate) mod prefixes;
 
 use std::net::SocketAddr;
 

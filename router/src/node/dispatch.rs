@@ -26,6 +26,7 @@ use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
 use crate::peering::manager;
 use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
+use crate::subnets::Advertisements;
 
 impl Node {
     pub(super) fn handle_gossip_event(&mut self, now: Instant, event: Event) {
@@ -135,6 +136,7 @@ impl Node {
             }
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
+            Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
             LabelRequests::ID => {
                 self.labels.peer_changed(&self.mesh, origin);
@@ -318,6 +320,10 @@ impl Node {
         self.mesh.gossip_mut().record_lag(now.saturating_duration_since(due));
         self.mesh.handle_timeout(now);
         self.dirty.paths |= self.tunnel_peers.handle_timeout(now);
+        if self.subnets.handle_timeout(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
+            // A failover does not wait for a batch.
+            (self.dirty.paths, self.dirty.overlay) = (true, true);
+        }
         self.peering.poll_activity(now, self.mesh.gossip_mut());
         self.mesh.gossip_mut().handle_timeout(now);
 
@@ -379,6 +385,7 @@ impl Node {
     }
 
     pub(super) fn handle_host_reading(&mut self, reading: Reading) {
+        self.dirty.paths |= self.subnets.have_networks_changed(self.mesh.config());
         match self.io.host_reader.end(reading).map(|underlay| self.host.update(&self.mesh, underlay)) {
             Ok(true) => {
                 self.dns_addresses_changed();

@@ -133,6 +133,9 @@ impl NodeHandle {
         fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths(), node.names_counted(), node.work());
         fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();
+        fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
+        fn subnet_metrics() -> Option<model::SubnetRoutes> =
+            node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
         fn datapath_workers() -> usize = node.io.tunnel.workers();
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);

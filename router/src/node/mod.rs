@@ -37,10 +37,11 @@ use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
 use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
-use crate::config::NodeEncryption;
+use crate::config::HostSettings;
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::subnet_traffic::MeshPorts;
 use crate::datapath::kernel::underlay::Underlay;
 use crate::datapath::kernel::vxlan::inherited;
 use crate::datapath::node_addresses::NodeAddresses;
@@ -85,6 +86,7 @@ use crate::services::exports::Exports;
 pub use crate::services::exports::{ExportError, HOST};
 use crate::services::registry::Registry;
 use crate::store::Update;
+use crate::subnets::Subnets;
 use crate::throttle::Throttle;
 use crate::{datapath, dns, ipam};
 
@@ -121,6 +123,7 @@ pub struct Node {
 
     host: Host,
     node_addresses: NodeAddresses,
+    subnets: Subnets,
     pods: LocalPods,
     endpoints: Endpoints,
     tunnel_peers: TunnelPeers,
@@ -174,20 +177,20 @@ pub async fn run(
     addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
-    run_with(parts, &NodeEncryption::default(), requests, link_events, addresses, stop).await
+    run_with(parts, &HostSettings::default(), requests, link_events, addresses, stop).await
 }
 
 /// Like [`run`], with the settings that [`Parts`] lacks.
 pub(crate) async fn run_with(
     parts: Parts,
-    encryption: &NodeEncryption,
+    settings: &HostSettings,
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
-    let (mut node, mut inputs) = Node::new(parts, encryption, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, settings, Instant::now());
     let kernel = Arc::clone(&node.io.kernel);
     let mut cluster_dns = node.io.dns.as_ref().map(|dns| dns.cluster());
     // A new incarnation's first state replaces all that peers know of the old one, so it must include the running pods.
@@ -235,7 +238,7 @@ async fn changed(cluster_dns: &mut Option<watch::Receiver<ClusterDns>>) -> Optio
 }
 
 impl Node {
-    fn new(parts: Parts, encryption: &NodeEncryption, now: Instant) -> (Self, Inputs) {
+    fn new(parts: Parts, settings: &HostSettings, now: Instant) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -254,8 +257,17 @@ impl Node {
         let probes =
             (config.encryption != Encryption::Required).then(|| ProbeSocket::open(now, frame_sender)).transpose();
         let probes = probes.inspect_err(|error| tracing::error!(%error, "cannot open the probe socket; VXLAN is off"));
-        let read_underlay = Underlay::reader(&config);
-        let (host_reader, readings) = HostReader::new(now, move || read_underlay(&mut Netlink::connect()?));
+        let ports = MeshPorts { listen: parts.listen.port(), spread: parts.tunnel.source_ports() };
+        let subnets = Subnets::new(now, &mut mesh.writer(), settings.subnets.clone(), ports);
+        let (read_underlay, networks) = (Underlay::reader(&config), subnets.networks());
+        if let Err(error) = networks.refresh(&mut netlink) {
+            tracing::warn!(%error, "failed to read the host's networks; accepted routes may cover them until the next read");
+        }
+        let (host_reader, readings) = HostReader::new(now, move || {
+            let mut netlink = Netlink::connect()?;
+            networks.refresh(&mut netlink)?;
+            read_underlay(&mut netlink)
+        });
 
         let mut node = Self {
             process: Process {
@@ -285,7 +297,7 @@ impl Node {
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
             node_addresses: NodeAddresses::new(
                 &config,
-                encryption.exempt_ports([parts.listen.port(), config.vxlan_port]),
+                settings.node_encryption.exempt_ports([parts.listen.port(), config.vxlan_port]),
             ),
             endpoints: Endpoints::new(now, config.advertise.clone()),
             tunnel_peers: TunnelPeers::default(),
@@ -302,6 +314,7 @@ impl Node {
             ring_events: RingEvents::new(&view),
             path_monitor: PathMonitor::default(),
             self_test: SelfTest::new(now),
+            subnets,
             pods,
             mesh,
             io: Io {
@@ -333,6 +346,7 @@ impl Node {
         let timers = [
             self.mesh.poll_timeout(),
             self.tunnel_peers.poll_timeout(),
+            self.subnets.poll_timeout(),
             self.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
             self.roster.poll_timeout(),
@@ -429,7 +443,13 @@ impl Node {
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
             let mut local = Vec::from_iter(prefixes_of(self.mesh.config(), &view, self.mesh.me()));
-            if let Some(traffic) = self.node_addresses.desired(&self.mesh) {
+            if let Some(traffic) = self.subnets.update(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
+                local.extend(&traffic.advertised);
+                self.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
+                self.io.kernel.set_subnet_traffic(traffic);
+            }
+            if let Some(mut traffic) = self.node_addresses.desired(&self.mesh) {
+                self.subnets.filter_hosts(&self.mesh, &mut traffic.peers);
                 local.extend(traffic.own.iter().copied().map(ipnet::IpNet::from));
                 self.tunnel_peers.set_hosts(&traffic.peers);
                 self.io.kernel.set_node_traffic(traffic);

@@ -117,6 +117,7 @@ impl Node {
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
         reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
         reasons.extend(self.node_addresses.fault(&self.mesh));
+        reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         reasons
     }
 

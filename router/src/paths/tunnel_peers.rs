@@ -27,6 +27,8 @@ pub(crate) struct TunnelPeers {
     changed: BTreeSet<PeerId>,
     owners: Owners,
     hosts: BTreeMap<PeerId, HostRecord>,
+    /// The monitored advertisers, each with the subnets that are routed to it.
+    advertisers: BTreeMap<PeerId, Vec<IpNet>>,
     nodes: usize,
     growing_until: Option<Instant>,
 }
@@ -40,9 +42,17 @@ impl TunnelPeers {
     /// Sets the host addresses that each peer may use inside the tunnel.
     pub(crate) fn set_hosts(&mut self, hosts: &BTreeMap<PeerId, HostRecord>) {
         if self.hosts != *hosts {
-            let old = std::mem::replace(&mut self.hosts, hosts.clone());
-            self.changed.extend(old.keys().chain(hosts.keys()).filter(|peer| old.get(*peer) != hosts.get(*peer)));
+            self.changed.extend(differences(&self.hosts, hosts));
+            self.hosts.clone_from(hosts);
         }
+    }
+
+    /// Sets the subnet routes. Sessions to `monitored` advertisers stay open in a mesh of any size.
+    pub(crate) fn set_subnets(&mut self, routes: &BTreeMap<IpNet, PeerId>, monitored: &BTreeSet<PeerId>) {
+        let mut advertisers: BTreeMap<_, _> = monitored.iter().map(|peer| (*peer, Vec::new())).collect();
+        routes.iter().for_each(|(prefix, peer)| advertisers.entry(*peer).or_default().push(*prefix));
+        self.changed.extend(differences(&self.advertisers, &advertisers));
+        self.advertisers = advertisers;
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -84,9 +94,10 @@ impl TunnelPeers {
                 // After a takeover, the first IPv4 prefix replaces the inherited ones, so it must wait for the peer's blocks.
                 let awaits_blocks = !peer.prefixes.iter().any(|prefix| prefix.addr().is_ipv4())
                     && mesh.record(id).is_some_and(|record| record.overlay.iter().any(std::net::IpAddr::is_ipv4));
-                peer.prefixes
-                    .extend(host.copied().filter(|address| address.is_ipv6() || !awaits_blocks).map(IpNet::from));
-                TunnelPeer { eager: peer.eager && eager, ..peer }
+                let subnets = self.advertisers.get(&id);
+                let extra = host.copied().map(IpNet::from).chain(subnets.into_iter().flatten().copied());
+                peer.prefixes.extend(extra.filter(|prefix| prefix.addr().is_ipv6() || !awaits_blocks));
+                TunnelPeer { eager: peer.eager && eager || subnets.is_some(), ..peer }
             });
             match peer {
                 Some(peer) if self.peers.get(&id) == Some(&peer) => {}
@@ -100,6 +111,11 @@ impl TunnelPeers {
         }
         (changed, removed)
     }
+}
+
+/// The peers whose entries differ.
+fn differences<T: PartialEq>(old: &BTreeMap<PeerId, T>, new: &BTreeMap<PeerId, T>) -> Vec<PeerId> {
+    old.keys().chain(new.keys()).copied().filter(|peer| old.get(peer) != new.get(peer)).collect()
 }
 
 fn tunnel_peer(mesh: &Mesh, view: &View, links: &Links, id: PeerId) -> Option<TunnelPeer> {
@@ -155,5 +171,9 @@ mod tests {
             table.peer_changed(peer);
             assert_eq!(table.take_changes(net.now, &net.mesh, &ring(&[]), &links), (Vec::new(), Vec::new()));
         }
+        let standby = *table.peers.keys().next().unwrap();
+        table.set_subnets(&BTreeMap::new(), &BTreeSet::from([standby]));
+        let (changed, _) = table.take_changes(net.now, &net.mesh, &ring(&[]), &links);
+        assert!(matches!(&changed[..], [peer] if peer.eager), "an advertiser's session stays open");
     }
 }

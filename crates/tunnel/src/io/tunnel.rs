@@ -161,6 +161,12 @@ impl Tunnel {
         worker::count(&self.shared)
     }
 
+    /// The UDP ports that [`DatapathOptions::spread_ports`] sends from, besides that of [`Self::socket`].
+    #[must_use]
+    pub fn source_ports(&self) -> Vec<u16> {
+        self.shared.source_ports.iter().map(|socket| socket.local_address().port()).collect()
+    }
+
     /// For each `(probe, mirror)`, returns packets from `probe` to `mirror` to the host with their addresses swapped, and
     /// drops other packets to `mirror`. Only the first call has an effect.
     pub fn set_mirrors(&self, pairs: &[(IpAddr, IpAddr)]) {

@@ -114,7 +114,7 @@ impl Overlay {
     pub(super) fn routing(&self, tun: u32, links: &BTreeMap<String, u32>, devices: VxlanDevices) -> Routing {
         let mut routing = Routing::default();
         for range in self.ranges() {
-            routing.add(Route { metric: WORST_METRIC, ..unreachable(range) });
+            routing.add(fallback_route(range));
             // If this node owns the whole range, none of it is remote.
             if let Some(own) = self.own(range).filter(|_| !self.local.contains(&range)) {
                 routing.add(Route { output: Some(tun), source: Some(own), ..unicast(range) });
@@ -195,6 +195,12 @@ impl Overlay {
         Route { output: Some(output), gateway, onlink, mtu, scope: Scope::Global, ..unicast(host_prefix(address)) }
     }
 
+    /// A route into the tunnel, with the path MTU of `peer`. `None` until the node has an address of that family.
+    pub(super) fn tunnel_route(&self, prefix: IpNet, peer: Option<PeerId>, tun: u32) -> Option<Route> {
+        let mtu = peer.and_then(|peer| self.narrow.get(&peer)).map(|bytes| RouteMtu { bytes: *bytes, locked: true });
+        Some(Route { output: Some(tun), source: Some(self.own(prefix)?), mtu, scope: Scope::Global, ..unicast(prefix) })
+    }
+
     /// Peers that are routed over VXLAN in at least one family, with their underlay addresses.
     pub(super) fn in_clear(&self, devices: VxlanDevices) -> BTreeMap<PeerId, IpAddr> {
         let peers = self.clear.iter().flat_map(|clear| &clear.peers);
@@ -230,6 +236,11 @@ impl Overlay {
 fn unicast(destination: IpNet) -> Route {
     let scope = if matches!(destination, IpNet::V4(_)) { Scope::Link } else { Scope::Global };
     Route { scope, protocol: ROUTE_PROTOCOL, ..Route::new(destination) }
+}
+
+/// Rejects packets for which there is no other route to the same prefix.
+pub(super) fn fallback_route(destination: IpNet) -> Route {
+    Route { metric: WORST_METRIC, ..unreachable(destination) }
 }
 
 fn unreachable(destination: IpNet) -> Route {

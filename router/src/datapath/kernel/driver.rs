@@ -23,6 +23,7 @@ use super::desired::Overlay;
 use super::filters::{Filters, PerimeterDrops};
 use super::node_traffic::NodeTraffic;
 use super::perimeter::Perimeter;
+use super::subnet_traffic::SubnetTraffic;
 use super::vxlan::VxlanDevices;
 use super::watcher::Watcher;
 use super::worker::Worker;
@@ -54,6 +55,7 @@ pub(super) enum Request {
     Changed(Changes),
     ProtectPolicy(bool),
     NodeTraffic(NodeTraffic),
+    SubnetTraffic(SubnetTraffic),
     Stop,
 }
 
@@ -212,6 +214,11 @@ impl KernelDriver {
     /// Sets the host addresses that the overlay carries. They take effect with the next desired state.
     pub(crate) fn set_node_traffic(&self, traffic: NodeTraffic) {
         self.request(Request::NodeTraffic(traffic));
+    }
+
+    /// Sets the subnet routes. They take effect with the next desired state.
+    pub(crate) fn set_subnet_traffic(&self, traffic: SubnetTraffic) {
+        self.request(Request::SubnetTraffic(traffic));
     }
 
     /// Sets whether network policy must stay closed when the nftables ruleset is flushed.

@@ -7,11 +7,11 @@ use meshwork_sys::netlink::{Changes, Netlink, Transactions, firewall_generation}
 use meshwork_sys::{Result, nft};
 
 use super::desired::Overlay;
-use super::guard;
 use super::host_firewall::HostFirewall;
-use super::node_traffic::{self, NodeTraffic};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
+use super::policy_routing::PolicyRouting;
+use super::{guard, node_traffic, subnet_traffic};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -73,10 +73,13 @@ impl Filters {
     }
 
     /// Returns whether the guard rules were written.
-    pub(super) fn reconcile(&mut self, overlay: &Overlay, nodes: Option<&NodeTraffic>) -> Result<bool> {
+    pub(super) fn reconcile(&mut self, overlay: &Overlay, routing: &PolicyRouting) -> Result<bool> {
         let mut script = guard::script(overlay);
-        node_traffic::firewall::append(&mut script, overlay, nodes);
+        node_traffic::firewall::append(&mut script, overlay, routing.nodes());
         self.perimeter.append(&mut script, overlay);
+        if let Some(subnets) = routing.subnets() {
+            subnet_traffic::firewall::append(&mut script, overlay, subnets, routing.nodes().is_some());
+        }
         let outdated = script != self.installed;
         if outdated {
             self.apply(&script)?;

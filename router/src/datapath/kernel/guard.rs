@@ -178,7 +178,7 @@ impl OverlayDevices {
     }
 
     /// Matches every interface outside the overlay.
-    fn except(&self, direction: &str) -> String {
+    pub(super) fn except(&self, direction: &str) -> String {
         format!("{direction} != {{ \"lo\", {} }} {direction} != \"{POD_LINK_PREFIX}*\"", self.outward)
     }
 }
@@ -280,6 +280,11 @@ pub(super) fn element(script: &mut String, set: &str, elements: &[String]) {
 
 pub(super) fn rule(script: &mut String, chain: &str, rule: &str) {
     line(script, &format!("add rule {TABLE} {chain} {rule}"));
+}
+
+/// Puts a rule at the start of a chain.
+pub(super) fn insert(script: &mut String, chain: &str, rule: &str) {
+    line(script, &format!("insert rule {TABLE} {chain} {rule}"));
 }
 
 pub(super) fn line(script: &mut String, text: &str) {

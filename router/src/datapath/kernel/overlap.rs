@@ -8,6 +8,7 @@ use meshwork_dns::ResolvConf;
 use meshwork_sys::netlink::Route;
 
 use super::{ROUTE_PROTOCOL, is_ours};
+use crate::datapath::prefixes::intersects;
 
 /// Host part of our own DNS address in the IPv6 range.
 const OWN_RESOLVER: u128 = 0x53;
@@ -63,11 +64,6 @@ fn is_part_of_complement(route: &Route, routes: &[Route]) -> bool {
     let siblings: Vec<_> = siblings.filter(|net| net.prefix_len() > 0 && *net != route.destination).collect();
     let covered: f64 = IpNet::aggregate(&siblings).iter().map(|net| 0.5_f64.powi(net.prefix_len().into())).sum();
     covered > 0.5 && !siblings.iter().any(|net| net.contains(&route.destination))
-}
-
-/// Whether two prefixes share an address.
-pub(super) fn intersects(one: IpNet, other: IpNet) -> bool {
-    one.contains(&other) || other.contains(&one)
 }
 
 fn is_own(range: IpNet, resolver: IpAddr) -> bool {

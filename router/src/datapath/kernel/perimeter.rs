@@ -16,11 +16,11 @@ use crate::runtime_files;
 
 /// Names of the drop counters, which are also the drop reasons in `status` and in metrics.
 pub(super) const COUNTERS: [&str; 3] = [OUTSIDE_SOURCE, CONNTRACK_INVALID, UNRELATED_TRANSIT];
-const OUTSIDE_SOURCE: &str = "outside_source";
+pub(super) const OUTSIDE_SOURCE: &str = "outside_source";
 const CONNTRACK_INVALID: &str = "conntrack_invalid";
 const UNRELATED_TRANSIT: &str = "unrelated_transit";
 
-const FROM_OUTSIDE: &str = "from_outside";
+pub(super) const FROM_OUTSIDE: &str = "from_outside";
 const TO_OUTSIDE: &str = "to_outside";
 const TRANSIT: &str = "transit";
 

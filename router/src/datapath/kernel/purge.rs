@@ -4,7 +4,7 @@ use meshwork_sys::netlink::Netlink;
 use meshwork_sys::{Result, nft};
 
 use super::policy_interlock::POLICY_TABLE;
-use super::{GATEWAY4, guard, host_firewall, host_prefix, is_ours, node_traffic, reconcile, rules, services};
+use super::{GATEWAY4, guard, host_firewall, host_prefix, is_ours, policy_routing, reconcile, rules, services};
 
 /// Removes our links, routes, rules, nexthop objects, loopback addresses and firewall rules, and describes what was
 /// removed. Forwarding sysctls are kept, because other software may rely on them by now.
@@ -13,7 +13,7 @@ use super::{GATEWAY4, guard, host_firewall, host_prefix, is_ours, node_traffic, 
 /// The kernel rejected a change. Calling again continues the removal.
 pub fn purge(netlink: &mut Netlink) -> Result<Vec<String>> {
     let mut removed = rules::purge(netlink)?;
-    removed.extend(node_traffic::routing::purge(netlink)?.then(|| "routing rules for node addresses".to_owned()));
+    removed.extend(policy_routing::purge(netlink)?.then(|| "routing rules for node addresses and subnets".to_owned()));
     let present = reconcile::present(netlink)?;
     for route in &present.routes {
         netlink.delete_route(route)?;

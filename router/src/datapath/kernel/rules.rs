@@ -13,7 +13,7 @@ use meshwork_sys::netlink::{LOCAL_TABLE, MAIN_TABLE, Netlink, Rule};
 
 use super::ROUTE_PROTOCOL;
 use super::change_log::ChangeLog;
-use super::overlap::intersects;
+use crate::datapath::prefixes::intersects;
 
 /// Priority of the kernel's own `lookup main` rule.
 const MAIN_PRIORITY: u32 = 32_766;

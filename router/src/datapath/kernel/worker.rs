@@ -18,7 +18,7 @@ use super::change_log::ChangeLog;
 use super::desired::{Overlay, Routing};
 use super::driver::{EventQueue, KernelError, KernelEvent, KernelHealth, Request};
 use super::filters::Filters;
-use super::node_traffic::NodeRouting;
+use super::policy_routing::PolicyRouting;
 use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
 use super::{guard, host_prefix, reconcile, service_flows};
@@ -62,7 +62,7 @@ pub(super) struct Worker {
     events: EventQueue,
     desired: Option<Arc<Overlay>>,
     filters: Filters,
-    nodes: NodeRouting,
+    policy_routing: PolicyRouting,
     /// The installed NAT rules for Services, if known.
     nat_table: Option<NatTable>,
     /// Interfaces whose settings may have been changed.
@@ -101,7 +101,7 @@ impl Worker {
             events,
             desired,
             filters,
-            nodes: NodeRouting::default(),
+            policy_routing: PolicyRouting::new(),
             nat_table: None,
             settings: BTreeSet::new(),
             devices,
@@ -187,7 +187,8 @@ impl Worker {
                     latest = Some(overlay);
                     waiting.push((Some(link), reply));
                 }
-                Request::NodeTraffic(traffic) => self.nodes.stage(traffic),
+                Request::NodeTraffic(traffic) => self.policy_routing.stage_nodes(traffic),
+                Request::SubnetTraffic(traffic) => self.policy_routing.stage_subnets(traffic),
                 Request::Changed(_) | Request::ProtectPolicy(_) => {}
                 Request::Stop => return ControlFlow::Break(()),
             }
@@ -239,7 +240,7 @@ impl Worker {
     fn apply(&mut self, desired: Arc<Overlay>) -> meshwork_sys::Result<Applied> {
         let started = Instant::now();
         (self.desired, self.deferred) = (Some(desired), None);
-        self.nodes.commit();
+        self.policy_routing.commit();
         let outcome = self.apply_current();
         self.throttle.charge(started, Instant::now());
         outcome
@@ -248,7 +249,7 @@ impl Worker {
     fn apply_current(&mut self) -> meshwork_sys::Result<Applied> {
         let Some(overlay) = self.desired.clone() else { return Ok(Applied::default()) };
         // The guard comes first, so that no route ever exists without it.
-        let guarded = self.filters.reconcile(&overlay, self.nodes.desired())?;
+        let guarded = self.filters.reconcile(&overlay, &self.policy_routing)?;
         let mut outcome = self.reconcile(&overlay);
         for _ in 1..ATTEMPTS {
             match &outcome {
@@ -259,7 +260,7 @@ impl Worker {
             }
         }
         let mut reconciled = outcome?;
-        self.nodes.reconcile(&mut self.netlink, &overlay, &mut reconciled)?;
+        self.policy_routing.reconcile(&mut self.netlink, &overlay, &mut reconciled)?;
         self.settings.clear();
         self.devices.clone_from(&reconciled.devices);
         let mut health = self.health();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use meshwork_router::config::{Flags, Target};
+use meshwork_router::config::{Flags, Target, canonical_accept_rule};
 use meshwork_router::{datapath::kernel, log};
 use meshwork_sys::netlink::Route;
 
@@ -14,7 +14,10 @@ pub(super) fn run(bytes: &[u8]) {
     let kind = input.byte();
     let Ok(text) = std::str::from_utf8(input.0) else { return };
     match kind % 5 {
-        0 => target(text),
+        0 => {
+            target(text);
+            accept_rule(text);
+        }
         1 => filter(text),
         2 => {
             if let Ok(flags) = Flags::parse_file(text) {
@@ -37,6 +40,12 @@ pub(super) fn run(bytes: &[u8]) {
 pub(super) fn target(text: &str) {
     let Ok(target) = Target::parse(text) else { return };
     assert_eq!(Target::parse(&target.to_string()).as_ref(), Ok(&target));
+}
+
+/// Checks that an entry of `--accept-route` round-trips.
+fn accept_rule(text: &str) {
+    let Some(rule) = canonical_accept_rule(text) else { return };
+    assert_eq!(canonical_accept_rule(&rule), Some(rule));
 }
 
 pub(super) fn filter(text: &str) {
@@ -67,6 +76,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     vec![
         of_kind(0, b"node-1"),
         of_kind(0, b"[2001:db8::1%eth0]:7000"),
+        of_kind(0, b"10.1.0.0/16@cluster:east"),
+        of_kind(0, b"fd00:1::/64@gw-1"),
         of_kind(1, b"warn,meshwork_tunnel=trace"),
         of_kind(1, b"info,meshwork[span{field=value}]=debug"),
         of_kind(2, file.as_bytes()),

@@ -19,6 +19,7 @@ mod paths;
 mod repairs;
 mod rogue_pod;
 mod services;
+mod subnet_routes;
 mod underlay;
 mod vxlan;
 mod vxlan_spoofing;

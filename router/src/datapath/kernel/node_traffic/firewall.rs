@@ -6,7 +6,7 @@ use super::{NodeTraffic, UNDERLAY_MARK, VRRP};
 use crate::config::ExemptPort;
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::guard::{
-    CLEAR_BLOCKED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, TABLE, VXLAN_INNER, element, line, rule,
+    CLEAR_BLOCKED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, TABLE, VXLAN_INNER, element, insert, line, rule,
 };
 use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
 
@@ -163,9 +163,4 @@ fn reroute_exempt(script: &mut String, ports: &[ExemptPort]) {
         let mark = format!("meta mark set meta mark | {REROUTE_MARK:#x}");
         rule(script, REROUTE, &format!("meta l4proto {protocol} th dport {number} {mark}"));
     }
-}
-
-/// Puts a rule at the start of a chain.
-fn insert(script: &mut String, chain: &str, rule: &str) {
-    line(script, &format!("insert rule {TABLE} {chain} {rule}"));
 }

@@ -12,13 +12,9 @@ pub(super) mod routing;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use meshwork_sys::Result;
-use meshwork_sys::netlink::Netlink;
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
-use super::desired::Overlay;
-use super::reconcile::Reconciled;
 use crate::config::ExemptPort;
 
 /// Packet mark bit: a pod's packet to a node, in a connection that did not arrive through the overlay.
@@ -69,40 +65,6 @@ impl NodeTraffic {
         };
         let usable = self.own.iter().copied().filter(|own| self.sources.contains(own) && common_bits(*own).is_some());
         usable.rev().max_by_key(|own| common_bits(*own))
-    }
-}
-
-/// The kernel worker's state for host addresses.
-#[derive(Default)]
-pub(super) struct NodeRouting {
-    desired: Option<NodeTraffic>,
-    /// Waits for its overlay, so that a resync in between does not report it as a repair.
-    staged: Option<NodeTraffic>,
-    /// Whether the objects of a previous process that carried host addresses have been deleted.
-    is_purged: bool,
-}
-
-impl NodeRouting {
-    pub(super) fn stage(&mut self, traffic: NodeTraffic) {
-        self.staged = Some(traffic);
-    }
-
-    pub(super) fn commit(&mut self) {
-        self.desired = self.staged.take().or(self.desired.take());
-    }
-
-    pub(super) fn desired(&self) -> Option<&NodeTraffic> {
-        self.desired.as_ref()
-    }
-
-    pub(super) fn reconcile(&mut self, netlink: &mut Netlink, overlay: &Overlay, pass: &mut Reconciled) -> Result<()> {
-        if let Some(traffic) = &self.desired {
-            routing::reconcile(netlink, overlay, traffic, pass)?;
-        } else if !self.is_purged {
-            routing::purge(netlink)?;
-            self.is_purged = true;
-        }
-        Ok(())
     }
 }
 

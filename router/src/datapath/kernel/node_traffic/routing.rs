@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
-use meshwork_sys::netlink::{FlowAction, FlowRule, LOCAL_TABLE, Netlink, Route, RouteFilter};
+use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
 
 use super::{NodeTraffic, UNDERLAY_MARK, VRRP};
 use crate::datapath::kernel::desired::Overlay;
@@ -25,12 +25,12 @@ const REPLY_TABLE: u32 = 6783;
 const ENCRYPTION_TABLE: u32 = 6784;
 
 /// The number of consecutive rule priorities in use.
-const PRIORITIES: u32 = 4;
+pub(in crate::datapath::kernel) const PRIORITIES: u32 = 4;
 
 const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
 
-/// Installs the routes and rules for `traffic`, and adds the outcome to `pass`.
-pub(super) fn reconcile(
+/// Installs the routes for `traffic`, and adds the outcome to `pass`.
+pub(in crate::datapath::kernel) fn reconcile(
     netlink: &mut Netlink,
     overlay: &Overlay,
     traffic: &NodeTraffic,
@@ -57,40 +57,19 @@ pub(super) fn reconcile(
             pass.changed.note("route to node", route.destination);
         }
     }
+    Ok(())
+}
 
-    let mut wanted = rules(overlay, traffic, first_priority(netlink)?);
-    wanted.retain(|rule| has_ipv6 || rule.source.addr().is_ipv4());
-    if replace_rules(netlink, &wanted)? {
-        pass.changed.note("routing rules for", "node addresses");
+/// Deletes the routes.
+pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
+    for table in [REPLY_TABLE, ENCRYPTION_TABLE] {
+        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
     }
     Ok(())
 }
 
-/// Deletes the rules and routes. Returns whether there were any rules.
-pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<bool> {
-    let had_rules = replace_rules(netlink, &BTreeSet::new())?;
-    for table in [REPLY_TABLE, ENCRYPTION_TABLE] {
-        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
-    }
-    Ok(had_rules)
-}
-
-/// The order of [`FlowRule`] ensures that a lookup never exists without its exemptions.
-fn replace_rules(netlink: &mut Netlink, wanted: &BTreeSet<FlowRule>) -> Result<bool> {
-    let present = BTreeSet::from_iter(netlink.flow_rules(ROUTE_PROTOCOL)?);
-    wanted.difference(&present).try_for_each(|rule| netlink.add_flow_rule(rule))?;
-    present.iter().rev().filter(|rule| !wanted.contains(rule)).try_for_each(|rule| netlink.delete_flow_rule(rule))?;
-    Ok(present != *wanted)
-}
-
-/// Directly ahead of the main table and of the rules of VPN clients and cloud agents.
-fn first_priority(netlink: &mut Netlink) -> Result<u32> {
-    let foreign = netlink.rules()?.into_iter().filter(|rule| rule.protocol != ROUTE_PROTOCOL);
-    let first = foreign.filter(|rule| rule.table != Some(LOCAL_TABLE)).map(|rule| rule.priority).min();
-    Ok(first.unwrap_or_default().saturating_sub(PRIORITIES).max(1))
-}
-
-fn rules(overlay: &Overlay, traffic: &NodeTraffic, first: u32) -> BTreeSet<FlowRule> {
+/// The rules, from priority `first`.
+pub(in crate::datapath::kernel) fn rules(overlay: &Overlay, traffic: &NodeTraffic, first: u32) -> BTreeSet<FlowRule> {
     let rule = |offset, source: IpNet, action| FlowRule::new(source, action, first + offset, ROUTE_PROTOCOL);
     let mut rules = BTreeSet::new();
     for (pods, anywhere) in

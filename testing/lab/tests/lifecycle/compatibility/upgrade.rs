@@ -125,6 +125,23 @@ fn a_connectivity_test_only_pings_nodes_with_a_released_daemon_or_controller() {
 
 #[test]
 #[ignore = "needs the released binaries: make test-upgrade"]
+fn a_released_node_relays_a_subnet_route_and_ignores_it() {
+    let (installations, builder) = Installations::lab("mixedsubnet", 3);
+    [2, 3].into_iter().for_each(|host| installations.upgrade(host));
+    let (subnet, address) = ("172.30.1.0/24", [172, 30, 1, 2].into());
+    let builder = builder.flags(2, &["--advertise-route", subnet]).flags(3, &["--accept-route", subnet]);
+    let mut lab = builder.without_daemons().unwrap();
+    lab.host(2).exec(["ip", "address", "add", "172.30.1.2/32", "dev", "lo"]).unwrap();
+    lab.cut(2, 3).unwrap();
+    lab.start().unwrap();
+    let pods = [1, 2, 3].map(|host| lab.host(host).pod("pod").unwrap());
+    assert_working(&lab, &pods);
+    wait_until("a reply from the subnet", || pods[2].ping(address), |replies| replies.received == 1);
+    assert_eq!(pods[0].ping(address).unwrap().received, 0);
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
 fn a_released_node_helps_to_confirm_a_rebooted_one_and_to_remove_a_dead_one() {
     let (installations, builder) = Installations::lab("mixedcut", 3);
     let lab = builder.up().unwrap();

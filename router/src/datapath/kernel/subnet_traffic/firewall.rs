@@ -1,0 +1,100 @@
+//! Rules of the table `inet meshwork` for subnet routes. No I/O.
+//!
+//! They use anonymous sets in existing chains, so turning the feature off leaves nothing to delete.
+
+use ipnet::IpNet;
+
+use super::SubnetTraffic;
+use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::guard::{CLEAR_BLOCKED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, insert, rule};
+use crate::datapath::kernel::perimeter::{FROM_OUTSIDE, OUTSIDE_SOURCE};
+use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
+
+/// Prefixes of one address family.
+struct Networks {
+    /// The family's nft keyword.
+    ip: &'static str,
+    /// The suffix of its named sets.
+    family: u8,
+    set: String,
+}
+
+fn by_family(prefixes: &[IpNet]) -> impl Iterator<Item = Networks> {
+    FAMILIES.into_iter().filter_map(|(ip, family, of_family)| {
+        let elements = prefixes.iter().filter(|prefix| of_family(&prefix.addr())).map(ToString::to_string);
+        let elements: Vec<String> = elements.collect();
+        (!elements.is_empty()).then(|| Networks { ip, family, set: format!("{{ {} }}", elements.join(", ")) })
+    })
+}
+
+/// Continues the guard script in the same transaction, after the perimeter's rules.
+pub(in crate::datapath::kernel) fn append(
+    script: &mut String,
+    overlay: &Overlay,
+    traffic: &SubnetTraffic,
+    has_node_traffic: bool,
+) {
+    for accepted in by_family(&traffic.accepted) {
+        guard(script, overlay, traffic, &accepted);
+        enter_tunnel(script, overlay, &accepted);
+    }
+    for advertised in by_family(&traffic.advertised) {
+        forward(script, overlay, traffic.keeps_source, &advertised);
+        if !overlay.exposed {
+            hide(script, has_node_traffic, &advertised);
+        }
+    }
+}
+
+/// Backs up the routing rules, for when they have been deleted.
+fn guard(script: &mut String, overlay: &Overlay, traffic: &SubnetTraffic, Networks { ip, set, .. }: &Networks) {
+    let leaving = format!("oifname != {{ \"lo\", {TUN_NAME:?} }} {ip} daddr {set}");
+    insert(script, "guard", &format!("{leaving} counter name {CLEAR_BLOCKED} drop"));
+    insert(script, "guard", &format!("{leaving} meta iif 0 udp sport {} accept", traffic.ports.listen));
+    if let Some(vxlan) = &overlay.clear {
+        insert(script, "guard", &format!("{leaving} udp dport {} accept", vxlan.port));
+    }
+    // These ports are ephemeral, so an exemption could apply to another program once the daemon is down. Without replies to
+    // its probes, the tunnel sends from the main port.
+    for port in &traffic.ports.spread {
+        insert(script, "guard", &format!("oifname {TUN_NAME:?} meta iif 0 udp sport {port} {ip} daddr {set} drop"));
+    }
+}
+
+/// Pods and the subnet see each other's addresses, ahead of any other source NAT. Other senders get the node's address,
+/// and need the same permission as for reaching pods.
+fn enter_tunnel(script: &mut String, overlay: &Overlay, Networks { ip, family, set }: &Networks) {
+    let (entering, keep) = (format!("oifname {TUN_NAME:?} {ip} daddr {set}"), format!("snat {ip} to {ip} saddr"));
+    rule(script, KEEP_SOURCE, &format!("{entering} {ip} saddr @overlay{family} {keep}"));
+    rule(script, KEEP_SOURCE, &format!("iifname {TUN_NAME:?} oifname \"{POD_LINK_PREFIX}*\" {ip} saddr {set} {keep}"));
+    let own =
+        if *family == 4 { overlay.own4.map(|own| own.to_string()) } else { overlay.own6.map(|own| own.to_string()) };
+    if let Some(own) = own {
+        rule(script, KEEP_SOURCE, &format!("{entering} snat {ip} to {own}"));
+    }
+    if !overlay.exposed {
+        let outsider = format!("{ip} saddr != @unlinked{family} {ip} saddr != @allowed_sources{family}");
+        rule(script, FROM_OUTSIDE, &format!("{entering} {outsider} counter name {OUTSIDE_SOURCE} drop"));
+    }
+}
+
+/// The tunnel has already dropped packets to other destinations.
+fn forward(script: &mut String, overlay: &Overlay, keeps_source: bool, Networks { ip, family, set }: &Networks) {
+    let (keep, devices) = (format!("snat {ip} to {ip} saddr"), OverlayDevices::new(overlay.clear.is_some()));
+    let translation = if keeps_source { &keep } else { "masquerade fully-random" };
+    let leaving = devices.except("oifname");
+    rule(script, KEEP_SOURCE, &format!("iifname {TUN_NAME:?} {leaving} {ip} daddr {set} {translation}"));
+    // Policy on the pod's node needs the client's address. Service traffic gets SNAT, since that node may not accept the route.
+    let direct = format!("{ip} saddr {set} ct original {ip} daddr @overlay{family}");
+    rule(script, KEEP_SOURCE, &format!("oifname {TUN_NAME:?} meta iif != 0 {direct} {keep}"));
+}
+
+/// A route does not publish the advertiser's own services, or allow directed broadcasts. Pings pass, as in the `hide` chain.
+fn hide(script: &mut String, has_node_traffic: bool, Networks { ip, family, set }: &Networks) {
+    // Node traffic filters these itself, and replies from pods may be addressed to them.
+    let unlisted = if has_node_traffic { format!("{ip} daddr != @host{family}") } else { String::new() };
+    let to_host = format!("iifname {TUN_NAME:?} {ip} daddr {set} {unlisted} fib daddr type != unicast");
+    let icmp = if *family == 4 { "icmp" } else { "icmpv6" };
+    insert(script, "sources", &format!("{to_host} counter name {HIDDEN} drop"));
+    insert(script, "sources", &format!("iifname {TUN_NAME:?} {icmp} type echo-request fib daddr type local accept"));
+}

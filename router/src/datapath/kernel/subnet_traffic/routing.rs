@@ -1,0 +1,102 @@
+//! The routing tables and rules for subnet routes.
+//!
+//! ```text
+//! N    iif lo udp sport MESH_PORT goto N+2;  iif lo udp dport VXLAN_PORT goto N+2
+//! N+1  lookup 6785;  from ADVERTISED lookup 6786 (with VXLAN)
+//! N+2  nop
+//! ```
+
+use std::collections::BTreeSet;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use meshwork_sys::Result;
+use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
+
+use super::SubnetTraffic;
+use crate::datapath::kernel::desired::{Overlay, fallback_route};
+use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
+use crate::datapath::kernel::services::UDP;
+use crate::datapath::kernel::underlay::has_ipv6;
+use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME};
+use crate::datapath::prefixes::subtract_all;
+
+/// Routes to the accepted ranges.
+const ACCEPTED_TABLE: u32 = 6785;
+/// Routes that lead an advertised network's packets to remote pods through the tunnel instead of VXLAN.
+const RETURN_TABLE: u32 = 6786;
+
+/// The number of consecutive rule priorities in use.
+pub(in crate::datapath::kernel) const PRIORITIES: u32 = 3;
+
+const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
+
+/// Installs the routes for `traffic`, and adds the outcome to `pass`.
+pub(in crate::datapath::kernel) fn reconcile(
+    netlink: &mut Netlink,
+    overlay: &Overlay,
+    traffic: &SubnetTraffic,
+    pass: &mut Reconciled,
+) -> Result<()> {
+    let Some(tun) = netlink.link(TUN_NAME)? else { return Ok(()) };
+    let has_ipv6 = has_ipv6();
+    for (table, mut wanted) in tables(overlay, traffic, tun.index) {
+        wanted.retain(|route| has_ipv6 || route.destination.addr().is_ipv4());
+        let present = BTreeSet::from_iter(netlink.routes_in(table, OURS)?);
+        for route in wanted.difference(&present) {
+            match netlink.replace_route_in(table, route) {
+                Ok(()) => pass.changed.note("subnet route", route.destination),
+                Err(error) => pass.refused.push(RejectedRoute { destination: route.destination, error }),
+            }
+        }
+        let replaced: BTreeSet<_> = wanted.iter().map(|route| (route.destination, route.metric)).collect();
+        for route in present.iter().filter(|route| !replaced.contains(&(route.destination, route.metric))) {
+            netlink.delete_route_in(table, route)?;
+            pass.changed.note("subnet route", route.destination);
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the routes.
+pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
+    for table in [ACCEPTED_TABLE, RETURN_TABLE] {
+        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
+    }
+    Ok(())
+}
+
+fn tables(overlay: &Overlay, traffic: &SubnetTraffic, tun: u32) -> [(u32, BTreeSet<Route>); 2] {
+    let open = traffic.routes.iter().filter_map(|(prefix, peer)| overlay.tunnel_route(*prefix, Some(*peer), tun));
+    let accepted = open.chain(traffic.accepted.iter().copied().map(fallback_route));
+    let mut remote = Vec::new();
+    if overlay.clear.is_some() && !traffic.advertised.is_empty() {
+        remote = subtract_all(overlay.ranges(), &Vec::from_iter(overlay.local.iter().copied()));
+    }
+    let returning = remote.into_iter().filter_map(|prefix| overlay.tunnel_route(prefix, None, tun));
+    [
+        (ACCEPTED_TABLE, accepted.map(Route::canonical).collect()),
+        (RETURN_TABLE, returning.map(Route::canonical).collect()),
+    ]
+}
+
+/// The rules, from priority `first`. A family without routes gets none, because any rule slows its route lookups.
+pub(in crate::datapath::kernel) fn rules(overlay: &Overlay, traffic: &SubnetTraffic, first: u32) -> BTreeSet<FlowRule> {
+    let rule = |offset, source: IpNet, action| FlowRule::new(source, action, first + offset, ROUTE_PROTOCOL);
+    let mut rules = BTreeSet::new();
+    for anywhere in [IpNet::from(Ipv4Net::default()), Ipv6Net::default().into()] {
+        if !traffic.accepted.iter().any(|range| anywhere.contains(range)) {
+            continue;
+        }
+        let end = rule(PRIORITIES - 1, anywhere, FlowAction::Nop);
+        let mut exempt = rule(0, anywhere, FlowAction::Goto(end.priority));
+        (exempt.local_only, exempt.ip_protocol) = (true, Some(UDP));
+        let (mut tunnel, mut vxlan) = (exempt, exempt);
+        tunnel.source_port = Some(traffic.ports.listen);
+        vxlan.destination_port = overlay.clear.as_ref().map(|vxlan| vxlan.port);
+        rules.extend([tunnel, rule(1, anywhere, FlowAction::Lookup(ACCEPTED_TABLE)), end]);
+        rules.extend(vxlan.destination_port.map(|_| vxlan));
+    }
+    let returning = traffic.advertised.iter().filter(|_| overlay.clear.is_some());
+    rules.extend(returning.map(|network| rule(1, *network, FlowAction::Lookup(RETURN_TABLE))));
+    rules
+}

@@ -1,0 +1,49 @@
+//! Reads the networks that the host is attached to, which no subnet route may capture.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use ipnet::IpNet;
+use meshwork_sys::netlink::{Netlink, RouteFilter};
+
+use crate::config::AcceptRule;
+use crate::datapath::kernel::is_ours;
+use crate::datapath::prefixes::intersects;
+
+/// Prefixes with their interface names.
+pub(super) type Networks = BTreeMap<IpNet, String>;
+
+/// The host's networks within the accepted ranges. Clones share the latest reading.
+#[derive(Clone)]
+pub(crate) struct HostNetworks {
+    ranges: Vec<IpNet>,
+    latest: Arc<Mutex<Networks>>,
+}
+
+impl HostNetworks {
+    pub(super) fn new(rules: &[AcceptRule]) -> Self {
+        Self { ranges: rules.iter().map(|rule| rule.range).collect(), latest: Arc::default() }
+    }
+
+    /// Reads interface prefixes and gateways. The destinations of other routes do not count, because a DHCP server or a VPN
+    /// could then take any accepted range out of the tunnel.
+    pub(crate) fn refresh(&self, netlink: &mut Netlink) -> meshwork_sys::Result<()> {
+        if self.ranges.is_empty() {
+            return Ok(());
+        }
+        let links = netlink.links()?.into_iter().filter(|link| link.up && !is_ours(&link.name));
+        let names: BTreeMap<u32, String> = links.map(|link| (link.index, link.name)).collect();
+        let addresses = netlink.all_addresses()?.into_iter().map(|(index, address)| (index, address.net.trunc()));
+        let routes = netlink.routes(RouteFilter::default())?;
+        let gateways = routes.iter().filter_map(|route| Some((route.output?, route.gateway?.into())));
+        let relevant =
+            addresses.chain(gateways).filter(|(_, net)| self.ranges.iter().any(|range| intersects(*range, *net)));
+        let networks = relevant.filter_map(|(index, network)| Some((network, names.get(&index)?.clone()))).collect();
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = networks;
+        Ok(())
+    }
+
+    pub(super) fn latest(&self) -> Networks {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

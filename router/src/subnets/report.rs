@@ -1,0 +1,175 @@
+//! Subnet routes in the API and in status reasons.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use meshwork_api::model::{API_VERSION, AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};
+use meshwork_tunnel::{PathState, PathStatus};
+use meshwork_wire::PeerId;
+
+use super::Advertisement;
+use super::plan::{self, Exclusion, ExclusionKind, Plan, Rejection};
+use super::selection::Selection;
+use crate::config::SubnetSettings;
+use crate::datapath::prefixes::{intersects, subtract};
+use crate::membership::Mesh;
+
+/// Maximum reasons of each kind in `status`.
+const MAX_FAULTS: usize = 4;
+
+/// The state that is reported.
+pub(super) struct Snapshot<'a> {
+    pub(super) mesh: &'a Mesh,
+    pub(super) settings: &'a SubnetSettings,
+    pub(super) exclusions: &'a [Exclusion],
+    pub(super) plan: &'a Plan,
+    pub(super) selection: &'a Selection,
+    pub(super) up: &'a BTreeSet<PeerId>,
+    pub(super) refused_hosts: &'a [(PeerId, IpAddr)],
+}
+
+impl Snapshot<'_> {
+    pub(super) fn routes(
+        &self,
+        advertisements: &BTreeMap<PeerId, Advertisement>,
+        problems: Vec<String>,
+        failovers: u64,
+    ) -> SubnetRoutes {
+        let mut routes = BTreeMap::<IpNet, Vec<RouteAdvertiser>>::new();
+        let mut add = |prefix: IpNet, peer: PeerId, (state, reason): (AdvertiserState, String)| {
+            let keeps_source = match state {
+                AdvertiserState::Local => self.settings.route_keep_source,
+                _ => advertisements.get(&peer).is_some_and(|advertisement| advertisement.keeps_source),
+            };
+            let (cluster, peer) = (self.mesh.cluster_of(peer).to_owned(), self.mesh.peer_name(peer));
+            routes.entry(prefix).or_default().push(RouteAdvertiser { peer, cluster, state, keeps_source, reason });
+        };
+        for prefix in BTreeSet::from_iter(&self.settings.advertise_route) {
+            add(*prefix, self.mesh.me(), (AdvertiserState::Local, String::new()));
+        }
+        for (prefix, peers) in &self.plan.routes {
+            peers.iter().for_each(|peer| add(*prefix, *peer, self.state_of(*prefix, *peer)));
+        }
+        for ((prefix, peer), rejection) in &self.plan.rejected {
+            let is_own = self.settings.advertise_route.contains(prefix);
+            let reason = if is_own { "this node advertises the route too".to_owned() } else { rejection.to_string() };
+            add(*prefix, *peer, (AdvertiserState::Unused, reason));
+        }
+        let route = |(prefix, advertisers): (IpNet, Vec<RouteAdvertiser>)| {
+            let active = self.selection.active().get(&prefix);
+            let state = match active {
+                Some(peer) if self.up.contains(peer) => RouteState::Up,
+                Some(_) => RouteState::Down,
+                None if self.settings.advertise_route.contains(&prefix) => RouteState::Advertised,
+                None => RouteState::Unused,
+            };
+            SubnetRoute { prefix, state, active: active.map(|peer| self.mesh.peer_name(*peer)), advertisers }
+        };
+        let accepted = self.settings.accept_route.iter().map(ToString::to_string).collect();
+        SubnetRoutes {
+            api: API_VERSION,
+            accepted,
+            routes: routes.into_iter().map(route).collect(),
+            problems,
+            failovers,
+        }
+    }
+
+    fn state_of(&self, prefix: IpNet, peer: PeerId) -> (AdvertiserState, String) {
+        let is_monitored = self.selection.monitored().contains(&peer);
+        let responds = if is_monitored { self.up.contains(&peer) } else { self.mesh.is_alive(peer) };
+        if !responds {
+            (AdvertiserState::Unreachable, "it does not respond; see `meshctl paths`".to_owned())
+        } else if self.selection.active().get(&prefix) == Some(&peer) {
+            (AdvertiserState::Active, String::new())
+        } else {
+            (AdvertiserState::Standby, String::new())
+        }
+    }
+
+    pub(super) fn faults(&self, paths: &[PathStatus]) -> Vec<String> {
+        let mut faults = Vec::from_iter(self.missing().take(MAX_FAULTS));
+        faults.extend(self.down().take(MAX_FAULTS));
+        faults.extend(self.own_overlaps().take(MAX_FAULTS));
+        faults.extend(self.excluded().take(MAX_FAULTS));
+        faults.extend(self.plan.nested().take(MAX_FAULTS).map(|(inner, outer)| {
+            format!(
+                "subnet route {inner} overlaps {outer}, which has other advertisers, so the longer prefix wins; advertise \
+                 identical or disjoint prefixes, or name the advertisers with --accept-route CIDR@NODE"
+            )
+        }));
+        faults.extend(self.endpoints(paths).take(MAX_FAULTS));
+        faults.extend(self.refused_hosts.iter().take(MAX_FAULTS).map(|(peer, address)| {
+            format!(
+                "the host address {address} of {} is in a range that is accepted only from other nodes, so its packets from \
+                 that address are dropped; narrow --accept-route, or accept the range from that node too",
+                self.mesh.label(*peer)
+            )
+        }));
+        let too_many = self.plan.rejected.values().find(|rejection| matches!(rejection, Rejection::TooMany(_)));
+        faults.extend(too_many.map(|rejection| format!("some subnet routes are unused: {rejection}")));
+        faults
+    }
+
+    /// Accepted ranges in which nothing is advertised.
+    fn missing(&self) -> impl Iterator<Item = String> {
+        let mut advertised = self.plan.accepted();
+        advertised.extend(&self.settings.advertise_route);
+        let ranges = BTreeSet::from_iter(self.settings.accept_route.iter().map(|rule| rule.range));
+        ranges.into_iter().filter(move |range| !advertised.iter().any(|net| intersects(*range, *net))).map(|range| {
+            format!(
+                "the accepted range {range} is unreachable: no accepted member advertises it; start one with \
+                 --advertise-route, or remove the range from --accept-route"
+            )
+        })
+    }
+
+    fn down(&self) -> impl Iterator<Item = String> {
+        self.selection.active().iter().filter(|(_, peer)| !self.up.contains(*peer)).map(|(prefix, peer)| {
+            format!(
+                "subnet route {prefix} is down: {} does not respond and no standby does; restore it, or advertise the \
+                 route on another node",
+                self.mesh.label(*peer)
+            )
+        })
+    }
+
+    /// This node's advertisements that overlap the mesh's ranges.
+    fn own_overlaps(&self) -> impl Iterator<Item = String> {
+        self.settings.advertise_route.iter().filter_map(|prefix| {
+            let mut ranges = self.exclusions.iter().filter(|it| matches!(it.kind, ExclusionKind::Pods | ExclusionKind::Services));
+            let range = ranges.find(|range| intersects(range.prefix, *prefix))?;
+            Some(format!(
+                "the advertised route {prefix} overlaps {range}, whose addresses are not forwarded; narrow --advertise-route"
+            ))
+        })
+    }
+
+    fn excluded(&self) -> impl Iterator<Item = String> {
+        self.plan.accepted().into_iter().filter_map(|route| {
+            let exclusion = plan::overlap(self.exclusions, route)?;
+            Some(format!(
+                "subnet route {route} overlaps {exclusion}, whose addresses do not use the route; narrow --accept-route, or \
+                 renumber one of the networks"
+            ))
+        })
+    }
+
+    /// Only endpoints in use count, because an advertiser normally also publishes its address inside the subnet.
+    fn endpoints(&self, paths: &[PathStatus]) -> impl Iterator<Item = String> {
+        let holes = plan::prefixes(self.exclusions);
+        let direct = paths.iter().filter(|path| path.state == PathState::Established && path.via.is_empty());
+        direct.filter_map(move |path| {
+            let address = path.endpoint?.ip().to_canonical();
+            let rule = self.settings.accept_route.iter().find(|rule| rule.range.contains(&address))?;
+            subtract(address.into(), &holes).first()?;
+            Some(format!(
+                "the accepted range {} contains {address}, the endpoint of {}; only the mesh's own packets still go there \
+                 directly; narrow --accept-route",
+                rule.range,
+                self.mesh.label(path.peer)
+            ))
+        })
+    }
+}

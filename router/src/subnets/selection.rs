@@ -1,0 +1,104 @@
+//! Chooses one advertiser for each route. No I/O.
+//!
+//! A route stays with its advertiser until that one fails or withdraws. Moving back to a recovered advertiser would break the
+//! connections in the other one's NAT table.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use meshwork_wire::PeerId;
+
+/// Standby advertisers per route to which a session is kept open. All nodes of a cluster may advertise its VPC.
+const MAX_STANDBYS: usize = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    active: BTreeMap<IpNet, PeerId>,
+    /// The active advertisers and their standbys.
+    monitored: BTreeSet<PeerId>,
+}
+
+/// What is known about an advertiser, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Unreachable,
+    /// Gossip reaches it, but the tunnel has no working session.
+    Alive,
+    /// It answers the tunnel's probes.
+    Up,
+}
+
+impl Selection {
+    /// Continues with the choices of the previous process.
+    pub(super) fn resume(active: BTreeMap<IpNet, PeerId>) -> Self {
+        Self { active, monitored: BTreeSet::new() }
+    }
+
+    /// Unless `may_fail_over`, only a withdrawal moves a route.
+    pub(super) fn update(
+        &mut self,
+        routes: &BTreeMap<IpNet, BTreeSet<PeerId>>,
+        health: impl Fn(PeerId) -> Health,
+        may_fail_over: bool,
+    ) {
+        let before = std::mem::take(self).active;
+        for (prefix, advertisers) in routes {
+            let mut ranked = Vec::from_iter(advertisers.iter().copied());
+            ranked.sort_by_cached_key(|peer| std::cmp::Reverse(health(*peer)));
+            let Some(&best) = ranked.first() else { continue };
+            let stays = |current: &PeerId| {
+                advertisers.contains(current)
+                    && (!may_fail_over || health(*current) == Health::Up || health(best) != Health::Up)
+            };
+            let active = before.get(prefix).copied().filter(stays).unwrap_or(best);
+            self.active.insert(*prefix, active);
+            self.monitored.extend(ranked.into_iter().filter(|peer| *peer != active).take(MAX_STANDBYS).chain([active]));
+        }
+    }
+
+    pub(super) fn active(&self) -> &BTreeMap<IpNet, PeerId> {
+        &self.active
+    }
+
+    pub(super) fn monitored(&self) -> &BTreeSet<PeerId> {
+        &self.monitored
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Health::{Alive, Unreachable, Up};
+    use super::*;
+
+    /// Updates one route whose advertisers are numbered from 0. Returns the active one.
+    fn step(selection: &mut Selection, health: &[Health], may_fail_over: bool) -> u8 {
+        let advertisers = (0..).zip(health).map(|(number, _)| PeerId([number; 16])).collect();
+        let routes = BTreeMap::from([("10.1.0.0/16".parse().unwrap(), advertisers)]);
+        selection.update(&routes, |peer| health[usize::from(peer.0[0])], may_fail_over);
+        selection.active().values().next().unwrap().0[0]
+    }
+
+    #[test]
+    fn a_route_moves_only_from_a_failed_advertiser_to_a_working_one() {
+        let mut selection = Selection::default();
+        for (health, expected) in
+            [(&[Up, Up][..], 0), (&[Alive, Up], 1), (&[Up, Up], 1), (&[Alive, Unreachable], 1), (&[Unreachable], 0)]
+        {
+            assert_eq!(step(&mut selection, health, true), expected, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn a_restarted_node_waits_for_its_previous_choice() {
+        let mut selection = Selection::resume(BTreeMap::from([("10.1.0.0/16".parse().unwrap(), PeerId([1; 16]))]));
+        assert_eq!([false, true].map(|may_fail_over| step(&mut selection, &[Up, Alive], may_fail_over)), [1, 0]);
+    }
+
+    #[test]
+    fn few_of_many_advertisers_are_monitored_and_unreachable_ones_are_replaced() {
+        let (mut selection, mut health) = (Selection::default(), [Alive; 200]);
+        health[..3].copy_from_slice(&[Up, Unreachable, Up]);
+        step(&mut selection, &health, true);
+        assert_eq!(Vec::from_iter(selection.monitored().iter().map(|peer| peer.0[0])), [0, 2, 3]);
+    }
+}
