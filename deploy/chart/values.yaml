@@ -43,6 +43,13 @@ routeKeepSource: false
 # Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
 acceptRoutes: []
 
+# For networks that block UDP; see docs/guides/tcp-fallback.md.
+tcpFallback:
+  # Accept members on this TCP port of every node, such as 443. 0 disables the listener.
+  port: 0
+  # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT.
+  proxySecret: ""
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 

@@ -8,10 +8,12 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use meshwork_api::client::Client;
-use meshwork_api::model::{DEFAULT_PORT, Peer, PeerState, Peers, Status};
+use meshwork_api::model::{DEFAULT_PORT, Peer, PeerState, Peers, StatusReport};
 use meshwork_identity::{Invitation, MAX_MEMBERS, Secret};
 
 use crate::output::text_to_stdout;
+
+const MAX_TCP_LISTENERS: usize = 3;
 
 #[derive(Debug, Args)]
 pub(crate) struct InviteArguments {
@@ -33,14 +35,16 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
         meshwork_settings::read_file(file).with_context(|| format!("cannot read the secret in {}", file.display()))?;
     let secret =
         Secret::parse_hex(&secret).with_context(|| format!("{} does not contain a valid secret", file.display()))?;
+    let report: StatusReport = client.get("/v1/status")?;
+    let listeners = report.tcp_fallback.map(|fallback| fallback.listeners).unwrap_or_default();
     let members = match arguments.address.is_empty() {
-        true => addresses(&client.get::<Peers>("/v1/peers")?.peers),
+        true => with_tcp_listeners(addresses(&client.get::<Peers>("/v1/peers")?.peers), listeners),
         false => arguments.address.clone(),
     };
     if members.is_empty() {
         bail!("cannot create the invitation: no peer advertises a usable address; set --address");
     }
-    let ranges = client.get::<Status>("/v1/status")?.ipam.range;
+    let ranges = report.status.ipam.range;
     let invitation = Invitation { secret, members, ranges };
     let text = if arguments.no_checksum { invitation.to_text() } else { invitation.to_checksummed_text() };
     // Never print an invitation that `join` would reject.
@@ -59,6 +63,14 @@ fn addresses(peers: &[Peer]) -> Vec<String> {
         [of(true), of(false)].into_iter().flatten()
     });
     both.take(MAX_MEMBERS).map(text).collect()
+}
+
+/// Appends TCP listeners, through which a site without UDP joins. They displace the last addresses if necessary.
+fn with_tcp_listeners(mut members: Vec<String>, mut listeners: Vec<String>) -> Vec<String> {
+    listeners.truncate(MAX_TCP_LISTENERS);
+    members.truncate(MAX_MEMBERS - listeners.len());
+    listeners.retain(|listener| !members.contains(listener));
+    [members, listeners].concat()
 }
 
 /// Whether other hosts can use the address.

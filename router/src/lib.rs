@@ -4,6 +4,7 @@
 //!
 //! - `membership`: the gossip replica, peer records, trust and removals
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
+//! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine
 //! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
 //! - [`datapath`]: routes, devices and nftables rules
@@ -23,6 +24,7 @@ pub mod connectivity;
 pub mod daemon;
 pub mod datapath;
 mod dns;
+mod fallback;
 mod flows;
 mod handover;
 mod health;
@@ -51,6 +53,8 @@ mod timers;
 mod trace;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
+#[doc(hidden)]
+pub use fallback::fuzzing::parse_tcp_fallback_input;
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]

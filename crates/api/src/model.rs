@@ -6,6 +6,7 @@ mod multicast;
 mod paths;
 mod reports;
 mod subnet_routes;
+mod tcp_fallback;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,6 +22,7 @@ pub use paths::{
 pub use reports::{PathsReport, RemovalReport, StatusReport};
 use serde::{Deserialize, Serialize};
 pub use subnet_routes::{AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};
+pub use tcp_fallback::{TcpConnection, TcpFallback};
 
 pub use crate::compat::model::*;
 #[cfg(test)]

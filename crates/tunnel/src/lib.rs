@@ -5,6 +5,7 @@
 //! Each module depends only on those listed before it:
 //!
 //! - [`header`], `lane`, `drops`, `policer`: wire header, substreams, drop counters and rate limiting
+//! - `stream`: virtual addresses of paths over TCP
 //! - `packet`: IP parsing, segmentation, coalescing and fragmentation
 //! - `queue`: flow queueing and active queue management
 //! - `crypto`: Noise handshake, MACs, ciphers and replay window
@@ -30,6 +31,7 @@ mod proto;
 mod queue;
 mod relay;
 mod session;
+mod stream;
 mod table;
 
 #[cfg(feature = "bench-internals")]
@@ -48,6 +50,7 @@ pub use config::{
 pub use crypto::primitives::noise_resolver;
 pub use handover::Handover;
 pub use header::is_ours;
+pub use io::stream_input::StreamInput;
 pub use io::tunnel::Tunnel;
 pub use lane::MAX_WORKERS;
 pub use multicast::{
@@ -55,3 +58,4 @@ pub use multicast::{
     SenderTraffic, Verdicts,
 };
 pub use relay::MAX_RELAYS;
+pub use stream::{StreamSink, is_stream_address, stream_address};

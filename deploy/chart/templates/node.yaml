@@ -79,6 +79,12 @@ spec:
         {{- with .Values.acceptRoutes }}
         - { name: MESHD_ACCEPT_ROUTE, value: {{ join "," . | quote }} }
         {{- end }}
+        {{- with (.Values.tcpFallback).port }}
+        - { name: MESHD_TCP_LISTEN, value: {{ quote . }} }
+        {{- end }}
+        {{- with (.Values.tcpFallback).proxySecret }}
+        - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+        {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
         {{- end }}
@@ -103,7 +109,7 @@ spec:
             - NET_ADMIN        # devices, routes and firewall of the node
             - NET_RAW          # VXLAN path probes
             - NET_BROADCAST    # notifications of MAC changes inside pods
-            - NET_BIND_SERVICE # port 53
+            - NET_BIND_SERVICE # port 53, and the TCP fallback on 443
         lifecycle:
           # A node that is being deleted hands over its address blocks. A rebooting node keeps them.
           preStop: { exec: { command: [/bin/mesh-cluster, leave] } }

@@ -18,10 +18,21 @@ pub(super) fn invitations(text: &str) -> String {
     redacted + rest
 }
 
-/// Replaces invitations and everything that has the form of a secret.
+/// Replaces the user and password of URLs, such as a proxy's.
+fn url_credentials(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut redacted = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let word = part.split(|c: char| c.is_whitespace() || c == '"').next().unwrap_or_default();
+        redacted.extend(word.rfind('@').map_or(["://", "", part], |at| ["://", MARK, &part[at..]]));
+    }
+    redacted
+}
+
+/// Replaces invitations, credentials in URLs and everything that has the form of a secret.
 pub(super) fn credentials(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
-    for piece in invitations(text).split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
+    for piece in invitations(&url_credentials(text)).split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let rest = piece.trim_start_matches(|c: char| c.is_ascii_hexdigit());
         redacted.extend(if piece.len() - rest.len() >= SECRET_DIGITS { [MARK, rest] } else { ["", piece] });
     }
@@ -31,6 +42,12 @@ pub(super) fn credentials(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn proxy_credentials_are_replaced() {
+        let line = r#"tcp-proxy = "http://me:p@ss/é@proxy:3128" tcp://h1:443 a@b"#;
+        assert_eq!(credentials(line), r#"tcp-proxy = "http://[redacted]@proxy:3128" tcp://h1:443 a@b"#);
+    }
 
     #[test]
     fn invitations_and_secrets_are_replaced() {

@@ -54,7 +54,7 @@ pub(crate) fn paths(report: &PathsReport, width: Width) -> String {
     let row = |path: &Path| {
         [
             peer(width, &path.peer, &path.nickname),
-            route(path, name),
+            route(path, name) + if report.tcp.contains(&path.peer) { " over tcp" } else { "" },
             if path.up { "up" } else { idle_or_down(path) }.to_owned(),
             if path.encrypted { "encrypted" } else { "unencrypted" }.to_owned(),
             path.mtu.to_string(),

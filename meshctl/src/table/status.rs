@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport};
+use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport, TcpFallback};
 use serde::Serialize;
 
 use super::{Width, list, peer, variant_name};
@@ -40,6 +40,7 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.lines("NodeEncryption", report.node_encryption.map(enabled));
     text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
+    text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
     text.line("Overlay", list(&response.overlay));
     text.line("Exposed", if response.exposed { "yes" } else { "no" });
     text.line("MTU", response.mtu.to_string());
@@ -63,6 +64,18 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     if !drops.is_empty() {
         text.line("Drops", drops.join(", "));
     }
+}
+
+/// `listening on [::]:443; connected to a1a1a1a1(h1)`, or nothing if it is neither configured nor in use.
+fn tcp_fallback(fallback: &TcpFallback, width: Width) -> Option<String> {
+    let mut peers: Vec<PeerName> = fallback.connections.iter().map(|connection| connection.peer.clone()).collect();
+    peers.dedup();
+    let parts = [
+        fallback.listen.map(|address| format!("listening on {address}")),
+        fallback.proxy.as_ref().map(|proxy| format!("proxy {proxy}")),
+        (!peers.is_empty()).then(|| format!("connected to {}", first_names(&peers, width))),
+    ];
+    parts.into_iter().flatten().reduce(|text, part| format!("{text}; {part}"))
 }
 
 fn enabled(is_on: bool) -> &'static str {

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::slots::Slots;
-use super::{dns_metrics, subnet_routes};
+use super::{dns_metrics, subnet_routes, tcp_metrics};
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
 use crate::observe::health::sort_causes_first;
@@ -74,11 +74,12 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
 }
 
 async fn metrics(State(node): State<NodeHandle>) -> Response {
-    let Ok((status, paths, names, work)) = node.metrics().await else {
+    let (Ok((status, paths, names, work)), Ok(fallback)) = (node.metrics().await, node.tcp_fallback().await) else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     let mut text = String::new();
-    let mut registry = registry(&status, &paths);
+    let mut registry = registry(&status, &paths.paths);
+    tcp_metrics::register(&mut registry, &fallback, &paths);
     register_work(&mut registry, work);
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);

@@ -24,6 +24,7 @@ mod slots;
 mod streams;
 mod subnet_routes;
 mod takeover;
+mod tcp_metrics;
 mod trace;
 
 pub use crate::compat::api::*;

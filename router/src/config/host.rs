@@ -73,6 +73,8 @@ pub struct HostSettings {
 
     #[command(flatten)]
     pub(crate) subnets: SubnetSettings,
+    #[command(flatten)]
+    pub(crate) tcp: super::TcpSettings,
 }
 
 impl HostSettings {
@@ -82,6 +84,7 @@ impl HostSettings {
             return Err(ConfigError::value("--allow-source", message));
         }
         self.subnets.validate()?;
+        self.tcp.resolve(|_| None)?;
         self.node_encryption.validate()
     }
 }

@@ -10,10 +10,12 @@ mod help;
 mod host;
 mod node_encryption;
 mod pods;
+mod proxy;
 mod recovery;
 mod resolve;
 mod ring_start;
 mod subnet_routes;
+mod tcp_fallback;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,11 +32,13 @@ pub use flags::{Flags, meaningless_variables};
 pub use host::{HostFirewall, HostForwarding, HostSettings, Settings};
 pub(crate) use node_encryption::{ExemptPort, NodeEncryption};
 pub use pods::PodSettings;
+pub(crate) use proxy::Proxy;
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
 #[doc(hidden)]
 pub use subnet_routes::canonical_accept_rule;
 pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, SubnetSettings};
+pub(crate) use tcp_fallback::{MAX_TCP_ENDPOINTS, TcpConfig, TcpSettings};
 
 pub use crate::compat::config::*;
 

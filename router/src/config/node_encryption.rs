@@ -57,7 +57,7 @@ pub(crate) struct ExemptPort {
 }
 
 impl ExemptPort {
-    fn tcp(number: u16) -> Self {
+    pub(crate) fn tcp(number: u16) -> Self {
         Self { protocol: 6, number }
     }
 

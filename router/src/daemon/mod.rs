@@ -172,6 +172,7 @@ async fn run(
     settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
     log: LogFilter,
 ) -> Result<(), StartError> {
+    let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
     let Opened { host, mut ports, signals } = open(&config).await?;
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
@@ -214,7 +215,7 @@ async fn run(
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();
     let stop = stop_requested(signals.terminate, signals.interrupt);
-    let ended = node::run_with(parts, settings.0, requests, link_events, address_events, stop).await;
+    let ended = node::run_with(parts, settings.0, tcp, requests, link_events, address_events, stop).await;
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
         let _ = takeover_task.await;

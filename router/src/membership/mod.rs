@@ -91,6 +91,7 @@ impl Mesh {
         match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record)) {
             Some(mut record) => {
                 record.endpoints.truncate(MAX_ENDPOINTS);
+                record.endpoints.retain(|endpoint| !meshwork_tunnel::is_stream_address(*endpoint));
                 record.clear.addresses.truncate(MAX_ENDPOINTS);
                 record.clear.trusted.truncate(MAX_TRUSTED_SUBNETS);
                 self.records.insert(peer, record)

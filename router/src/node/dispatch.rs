@@ -18,6 +18,7 @@ use meshwork_wire::{PeerId, frame};
 use super::{FatalError, Node, lease_own_address};
 use crate::config::RingStart;
 use crate::datapath::host_reader::Reading;
+use crate::fallback::TcpListeners;
 use crate::ipam::allocator::AddressEvent;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::paths::probe_socket::Frame;
@@ -110,7 +111,9 @@ impl Node {
                 }
                 self.peering.close_if_refused(now, &mut self.mesh.link_driver(), origin);
                 self.record_changed(now, origin);
+                self.fallback.peer_changed(&self.mesh, origin);
             }
+            TcpListeners::ID => self.fallback.peer_changed(&self.mesh, origin),
             Revocations::ID => {
                 for (cluster, record) in self.mesh.gossip().entries_of::<Revocations>(origin).collect::<Vec<_>>() {
                     if self.mesh.trust().accepts_revocation(&cluster, &record) {
@@ -213,6 +216,7 @@ impl Node {
             self.record_changed(now, peer);
         }
         let secrets = self.mesh.trust().secrets();
+        self.fallback.set_secrets(secrets);
         self.vxlan.set_secrets(secrets);
         self.io.tunnel.set_secrets(secrets.clone());
         self.peering.set_secrets(secrets);

@@ -130,8 +130,8 @@ impl NodeHandle {
 
         fn status() -> model::Status = node.status();
         fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
-        fn metrics() -> (model::Status, model::Paths, Option<MetricsSnapshot>, Work) =
-            (node.status(), node.paths(), node.names_counted(), node.work());
+        fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
+            (node.status(), node.paths_report(), node.names_counted(), node.work());
         fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
@@ -171,6 +171,7 @@ impl NodeHandle {
             node.io.netlink.all_addresses().map(|all| all.iter().map(|(_, address)| address.net.addr()).collect());
         fn relay_limit() -> u32 = node.mesh.config().relay_limit;
         fn inbound_probes() -> InboundProbes = node.io.control_queue.inbound_probes().clone();
+        fn tcp_fallback() -> model::TcpFallback = node.fallback.report(&node.mesh);
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
 

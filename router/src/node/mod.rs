@@ -37,7 +37,7 @@ use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
 use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
-use crate::config::HostSettings;
+use crate::config::{ExemptPort, HostSettings, TcpConfig};
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::desired::Overlay;
@@ -50,6 +50,7 @@ use crate::datapath::pods::{LocalPods, existing_links};
 pub use crate::dns::static_records::StaticRecordError;
 use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
+use crate::fallback::Fallback;
 use crate::ipam::allocator::AddressEvent;
 use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
@@ -110,6 +111,7 @@ pub struct Node {
     mesh: Mesh,
     roster: Roster,
     peering: Peering,
+    fallback: Fallback,
     rollback: RollbackDetector,
     rpc: Rpc,
 
@@ -177,21 +179,23 @@ pub async fn run(
     addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
-    run_with(parts, &HostSettings::default(), requests, link_events, addresses, stop).await
+    run_with(parts, &HostSettings::default(), TcpConfig::default(), requests, link_events, addresses, stop).await
 }
 
 /// Like [`run`], with the settings that [`Parts`] lacks.
 pub(crate) async fn run_with(
     parts: Parts,
     settings: &HostSettings,
+    tcp: TcpConfig,
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
-    let (mut node, mut inputs) = Node::new(parts, settings, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, settings, tcp, Instant::now());
     let kernel = Arc::clone(&node.io.kernel);
+    let fallback_changed = node.fallback.changed();
     let mut cluster_dns = node.io.dns.as_ref().map(|dns| dns.cluster());
     // A new incarnation's first state replaces all that peers know of the old one, so it must include the running pods.
     while let Some(event) = addresses.recv().await.filter(|event| !matches!(event, AddressEvent::Begun)) {
@@ -218,6 +222,7 @@ pub(crate) async fn run_with(
             Some(frame) = inputs.frames.recv() => node.handle_vxlan_frame(Instant::now(), frame),
             Some(reading) = inputs.readings.recv() => node.handle_host_reading(reading),
             Some(outcome) = inputs.self_tests.recv() => node.self_test.finished(outcome),
+            () = fallback_changed.notified() => node.fallback.wake(),
             () = kernel.changed() => node.io.host_reader.due(Instant::now()),
             Some(()) = changed(&mut cluster_dns) => node.dns_addresses_changed(),
             () = timer.until(wake) => node.handle_timeout(Instant::now(), wake),
@@ -225,7 +230,11 @@ pub(crate) async fn run_with(
         }
     }
     meshwork_supervisor::begin_shutdown();
-    // First, so that it does not undo a successor's changes.
+    if node.process.handed_over {
+        // The successor is waiting for the port, and peers reconnect only once their connections close.
+        node.fallback.stop();
+    }
+    // Early, so that it does not undo a successor's changes.
     node.io.kernel.stop();
     node.peering.shut_down().await;
     node.io.tunnel.stop();
@@ -238,7 +247,7 @@ async fn changed(cluster_dns: &mut Option<watch::Receiver<ClusterDns>>) -> Optio
 }
 
 impl Node {
-    fn new(parts: Parts, settings: &HostSettings, now: Instant) -> (Self, Inputs) {
+    fn new(parts: Parts, settings: &HostSettings, tcp: TcpConfig, now: Instant) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -269,6 +278,11 @@ impl Node {
             read_underlay(&mut netlink)
         });
 
+        let mut exempt_ports = settings.node_encryption.exempt_ports([parts.listen.port(), config.vxlan_port]);
+        exempt_ports
+            .iter_mut()
+            .for_each(|ports| ports.extend(tcp.listen.map(|address| ExemptPort::tcp(address.port()))));
+
         let mut node = Self {
             process: Process {
                 started: now,
@@ -284,6 +298,7 @@ impl Node {
             datapath_batch: Batch::default(),
             work: Work::default(),
             rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity)),
+            fallback: Fallback::new(tcp, Arc::clone(&identity), &mesh, (&parts.tunnel, &parts.control_queue)),
             peering: Peering::new(now, &mesh, parts.control, identity, run),
             roster: Roster::new(now, restored.peers.clone()),
             rollback: RollbackDetector::default(),
@@ -295,10 +310,7 @@ impl Node {
             own: OwnAddress::new(&view),
             quarantine: Quarantine::default(),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
-            node_addresses: NodeAddresses::new(
-                &config,
-                settings.node_encryption.exempt_ports([parts.listen.port(), config.vxlan_port]),
-            ),
+            node_addresses: NodeAddresses::new(&config, exempt_ports),
             endpoints: Endpoints::new(now, config.advertise.clone()),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
@@ -349,6 +361,7 @@ impl Node {
             self.subnets.poll_timeout(),
             self.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
+            self.fallback.poll_timeout(),
             self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
             self.vxlan.poll_timeout(now),
@@ -373,6 +386,7 @@ impl Node {
             self.handle_gossip_event(now, event);
         }
         self.peering.review(now, &mut self.mesh.link_driver());
+        self.dirty.record |= self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel);
         self.apply_peering_outputs();
         self.reconcile(now);
         self.deliver_group(now);
@@ -411,6 +425,7 @@ impl Node {
         if std::mem::take(&mut self.dirty.record) {
             self.mesh.publish_record(now, &self.own_record());
             self.node_addresses.publish(now, &mut self.mesh.writer(), self.host.addresses());
+            self.fallback.publish(now, &mut self.mesh.writer(), &self.endpoints.advertised(self.host.endpoints()));
         }
         if self.allocator_batch.take_due(now) {
             self.update_allocator(now);
@@ -547,7 +562,11 @@ impl Node {
             self.ring_events.update(&self.mesh, &self.io.allocator.view(), &self.ipam_summary());
         }
         if self.schedule.poll_path_changes(now) {
-            self.io.tunnel.turns().into_iter().for_each(|change| self.path_monitor.path_changed(&self.mesh, change));
+            for mut change in self.io.tunnel.turns() {
+                let Some(endpoint) = self.fallback.real_address(change.endpoint) else { continue };
+                change.endpoint = endpoint;
+                self.path_monitor.path_changed(&self.mesh, change);
+            }
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());

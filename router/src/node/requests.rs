@@ -16,7 +16,7 @@ use meshwork_dns::MetricsSnapshot;
 use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
-use meshwork_tunnel::Verdicts;
+use meshwork_tunnel::{PathStatus, Verdicts};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Encryption, NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
@@ -103,6 +103,7 @@ impl Node {
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.
     pub(super) fn reasons(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<String> {
         let mut reasons = Vec::from_iter(self.peering.fault());
+        reasons.extend(self.fallback.faults(reasons.is_empty()));
         reasons.extend(self.own.faults(ipam));
         reasons.extend(self.health.faults().chain(self.self_test.fault()));
         reasons.extend(ipam::report::faults(&self.mesh, &self.io.allocator.view()));
@@ -199,7 +200,9 @@ impl Node {
 
     /// `GET /v1/connections`
     pub fn connections(&self) -> model::Connections {
-        self.peering.connections(Instant::now(), &self.mesh)
+        let mut connections = self.peering.connections(Instant::now(), &self.mesh);
+        connections.connections.extend(self.fallback.failed_connections(Instant::now(), &self.mesh));
+        connections
     }
 
     /// Adds a dial target.
@@ -250,18 +253,26 @@ impl Node {
 
     /// `GET /v1/paths`
     pub fn paths(&self) -> model::Paths {
-        let (kernel, tunnel) = (self.io.kernel.health(), &self.io.tunnel);
-        paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel.paths(), tunnel.relayed(), self.host.mtu())
+        self.describe_paths(self.io.tunnel.paths()).0
     }
 
     pub(super) fn paths_report(&self) -> model::PathsReport {
-        paths::report::with_idle_peers(&self.mesh, self.paths(), self.io.tunnel.idle_peers())
+        let (paths, tcp) = self.describe_paths(self.io.tunnel.paths());
+        let mut report = paths::report::with_idle_peers(&self.mesh, paths, self.io.tunnel.idle_peers());
+        report.tcp = tcp;
+        report
     }
 
     pub(super) fn path(&self, peer: PeerId) -> Option<model::Path> {
-        let (kernel, tunnel) = (self.io.kernel.health(), &self.io.tunnel);
-        let one = vec![tunnel.path(peer)?];
-        paths::report::paths(&self.mesh, &self.vxlan, &kernel, one, tunnel.relayed(), self.host.mtu()).paths.pop()
+        self.describe_paths(vec![self.io.tunnel.path(peer)?]).0.paths.pop()
+    }
+
+    /// Also returns the peers whose path starts with TCP.
+    fn describe_paths(&self, tunnel: Vec<PathStatus>) -> (model::Paths, Vec<PeerId>) {
+        let (kernel, relayed) = (self.io.kernel.health(), self.io.tunnel.relayed());
+        let mut paths = paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel, relayed, self.host.mtu());
+        let tcp = self.fallback.resolve_paths(&mut paths.paths);
+        (paths, tcp)
     }
 
     /// Forces encryption for a peer, or returns to what both sides allow.

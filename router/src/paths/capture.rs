@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const PORT: u16 = 9;
 /// Encryption overhead: outer IPv4 or IPv6 and UDP headers, session header and tag, relay label and padding.
 const OVERHEAD: std::ops::RangeInclusive<usize> = 60..=116;
+/// The same over the TCP fallback, with a TCP header, a TLS record and a frame header instead of UDP's.
+const TCP_OVERHEAD: std::ops::RangeInclusive<usize> = 98..=166;
 
 /// The addresses of a test packet.
 #[derive(Debug, Clone, Copy)]
@@ -97,7 +99,9 @@ fn overlay_interfaces() -> io::Result<BTreeSet<u32>> {
 /// Whether an IP packet is addressed to `endpoint` and has the size of the encrypted test packet.
 fn is_encrypted(packet: &[u8], endpoint: SocketAddr) -> bool {
     let marked = 20 + 8 + MARKER_LEN;
-    if !packet.len().checked_sub(marked).is_some_and(|added| OVERHEAD.contains(&added)) {
+    let is_tcp = packet.get(if endpoint.is_ipv4() { 9 } else { 6 }) == Some(&6);
+    let overhead = if is_tcp { TCP_OVERHEAD } else { OVERHEAD };
+    if !packet.len().checked_sub(marked).is_some_and(|added| overhead.contains(&added)) {
         return false;
     }
     let (header, destination) = match endpoint {

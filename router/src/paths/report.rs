@@ -8,7 +8,7 @@ use meshwork_api::model::{
     API_VERSION, CandidatePath, Path, PathKind, Paths, PathsReport, RelayedTraffic, VxlanTraffic,
 };
 use meshwork_gossip::MemberState;
-use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, RelayStats};
+use meshwork_tunnel::{CandidateStatus, PathState, PathStatus, RelayStats, is_stream_address};
 use meshwork_wire::PeerId;
 
 use super::vxlan::mac_of;
@@ -42,9 +42,10 @@ pub(crate) fn with_idle_peers(mesh: &Mesh, paths: Paths, mut idle: Vec<PeerId>) 
     PathsReport::new(paths, idle)
 }
 
-/// The peer's address, if probes have validated a path to it without relays.
+/// The peer's address, if probes have validated a UDP path to it without relays.
 pub(crate) fn direct_endpoint(status: &PathStatus) -> Option<SocketAddr> {
-    status.endpoint.filter(|_| status.state == PathState::Established && status.via.is_empty() && status.rtt.is_some())
+    let is_validated = status.state == PathState::Established && status.via.is_empty() && status.rtt.is_some();
+    status.endpoint.filter(|address| is_validated && !is_stream_address(*address))
 }
 
 /// Live peers with which the tunnel cannot complete a handshake.

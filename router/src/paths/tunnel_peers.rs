@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use meshwork_gossip::MemberState;
 use meshwork_gossip::limits::FULL_MESH;
-use meshwork_tunnel::TunnelPeer;
+use meshwork_tunnel::{TunnelPeer, is_stream_address, stream_address};
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
@@ -97,7 +97,8 @@ impl TunnelPeers {
                 let subnets = self.advertisers.get(&id);
                 let extra = host.copied().map(IpNet::from).chain(subnets.into_iter().flatten().copied());
                 peer.prefixes.extend(extra.filter(|prefix| prefix.addr().is_ipv6() || !awaits_blocks));
-                TunnelPeer { eager: peer.eager && eager || subnets.is_some(), ..peer }
+                // A session on a TCP connection is kept open, because its probes find out when UDP works again.
+                TunnelPeer { eager: peer.eager && (eager || links.stream(id).is_some()) || subnets.is_some(), ..peer }
             });
             match peer {
                 Some(peer) if self.peers.get(&id) == Some(&peer) => {}
@@ -121,14 +122,15 @@ fn differences<T: PartialEq>(old: &BTreeMap<PeerId, T>, new: &BTreeMap<PeerId, T
 fn tunnel_peer(mesh: &Mesh, view: &View, links: &Links, id: PeerId) -> Option<TunnelPeer> {
     let (member, record) = (mesh.gossip().member(id).filter(|_| mesh.is_active(id))?, mesh.record(id)?);
     // The control link's address goes first: it is known to work, at least for the side that dialled.
-    let linked = links.address(id);
+    let linked = links.address(id).filter(|address| !is_stream_address(*address));
+    let stream = links.stream(id).map(|_| stream_address(id));
     let advertised = record.endpoints.iter().copied().filter(|endpoint| Some(*endpoint) != linked);
     Some(TunnelPeer {
         id,
         noise_key: record.noise_key,
         prefers_aes: record.prefers_aes,
         incarnation: member.incarnation,
-        endpoints: linked.into_iter().chain(advertised).collect(),
+        endpoints: linked.into_iter().chain(stream).chain(advertised).collect(),
         prefixes: Vec::from_iter(prefixes_of(mesh.config(), view, id)),
         eager: member.state == MemberState::Alive,
         limited: mesh.trust().cluster_keys(id).to_vec(),

@@ -1,10 +1,11 @@
 //! The table of established control links, one per peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use meshwork_gossip::{ActivityMonitor, Gossip};
+use meshwork_tunnel::is_stream_address;
 use meshwork_wire::PeerId;
 
 use super::control::{LinkId, LinkSender};
@@ -30,14 +31,16 @@ pub(super) enum Verdict {
 }
 
 impl Link {
-    /// Between links to one process, the rank decides unless the old link is stale. An older process always wins, because
-    /// it has just shown that it is running.
+    /// Between links to one process, UDP wins over TCP and then the rank decides, unless the old link is stale. An older
+    /// process always wins, because it has just shown that it is running.
     pub(super) fn compare(&self, now: Instant, me: PeerId, new: &LinkSender) -> Verdict {
         if new.run.number != self.sender.run.number {
             return if new.run.started < self.sender.run.started { Verdict::Replace } else { Verdict::Challenge };
         }
         let is_stale = now.duration_since(self.last_received) > STALE_AFTER;
-        if is_stale || new.outranks(&self.sender, me) { Verdict::Replace } else { Verdict::Close }
+        let [was_tcp, is_tcp] = [&self.sender, new].map(|link| is_stream_address(link.address));
+        let is_better = if was_tcp == is_tcp { new.outranks(&self.sender, me) } else { was_tcp };
+        if is_stale || is_better { Verdict::Replace } else { Verdict::Close }
     }
 }
 
@@ -45,11 +48,37 @@ impl Link {
 pub(crate) struct Links {
     by_peer: BTreeMap<PeerId, Link>,
     peer_by_id: BTreeMap<LinkId, PeerId>,
+    /// The remote addresses of the TCP fallback's connections.
+    streams: BTreeMap<PeerId, SocketAddr>,
 }
 
 impl Links {
     pub(crate) fn address(&self, peer: PeerId) -> Option<SocketAddr> {
         self.get(peer).map(|link| link.sender.address)
+    }
+
+    /// The remote address of the TCP connection to a peer, whether or not the link uses it.
+    pub(crate) fn stream(&self, peer: PeerId) -> Option<SocketAddr> {
+        self.streams.get(&peer).copied()
+    }
+
+    /// Returns the peers whose TCP connection changed.
+    pub(super) fn set_streams(&mut self, streams: BTreeMap<PeerId, SocketAddr>) -> BTreeSet<PeerId> {
+        let old = std::mem::replace(&mut self.streams, streams);
+        old.keys()
+            .chain(self.streams.keys())
+            .filter(|peer| old.get(*peer) != self.streams.get(*peer))
+            .copied()
+            .collect()
+    }
+
+    /// A link's address for display: the real one if it runs over TCP, with a `tcp://` prefix in the text.
+    pub(super) fn describe(&self, link: &LinkSender) -> (SocketAddr, String) {
+        match (is_stream_address(link.address), self.stream(link.peer)) {
+            (false, _) => (link.address, link.address.to_string()),
+            (true, Some(address)) => (address, format!("tcp://{address}")),
+            (true, None) => (link.address, "tcp://disconnected".to_owned()),
+        }
     }
 
     pub(crate) fn last_received(&self, peer: PeerId) -> Option<Instant> {

@@ -1,6 +1,6 @@
 //! Establishes, replaces and closes control links, and carries gossip frames over them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_api::model::Connections;
+use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_gossip::{Event, Gossip, MemberState};
 use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, Secrets, Signature};
+use meshwork_tunnel::is_stream_address;
 use meshwork_wire::{Incarnation, PeerId};
 
 use super::control::dialer::{TargetKey, TargetState};
@@ -298,13 +300,14 @@ impl Peering {
     }
 
     fn establish(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, link: LinkSender) {
-        let LinkSender { peer, address, .. } = link;
+        let (peer, (address, shown)) = (link.peer, self.links.describe(&link));
         // Its challenge went to a process that no longer has the link. It will redial.
         if let Some(pending) = self.pending.take(peer) {
             pending.close(0);
         }
         let reason = match &link.target {
-            None => format!("{address}: dialled by the peer"),
+            None => format!("{shown}: dialled by the peer"),
+            Some(_) if is_stream_address(link.address) => format!("{shown}: dialled by this node"),
             Some(target) => format!("{address}: dialled by this node (target {target})"),
         };
         mesh.peer_event(peer, EventKind::LinkUp { peer, address, direction: report::direction(&link) }, &reason);
@@ -327,8 +330,8 @@ impl Peering {
 
     fn close(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, peer: PeerId, reason: &str, how: Close) {
         let Some(link) = self.links.remove(peer) else { return };
-        let (address, direction) = (link.address, report::direction(&link));
-        mesh.peer_event(peer, EventKind::LinkDown { peer, address, direction }, &format!("{address}: {reason}"));
+        let ((address, shown), direction) = (self.links.describe(&link), report::direction(&link));
+        mesh.peer_event(peer, EventKind::LinkDown { peer, address, direction }, &format!("{shown}: {reason}"));
         match how {
             Close::Code(code) => {
                 link.close(code);
@@ -409,6 +412,47 @@ impl Peering {
         self.outputs.push_back(Output::CopySeen);
         let reason = format!("{address}: runs with a copy of this node's state; this process started earlier");
         mesh.own_event(EventKind::CopyRefused { peer: mesh.me(), address }, &reason);
+    }
+}
+
+/// For the TCP fallback.
+impl Peering {
+    /// Sets the remote address of each peer's TCP connection.
+    pub(crate) fn set_streams(&mut self, streams: BTreeMap<PeerId, SocketAddr>) {
+        self.outputs.extend(self.links.set_streams(streams).into_iter().map(Output::LinkChanged));
+    }
+
+    /// Dials once, even if there is a link. A link over TCP counts as configured, since few peers could replace it.
+    pub(crate) fn dial_now(&self, peer: PeerId, address: SocketAddr, insists: bool) {
+        let named = is_stream_address(address) || self.is_configured(peer);
+        let request = ConnectionRequest { named, alone: self.links.is_empty(), insists };
+        self.control.dial(TargetKey::Endpoint(peer, address), request);
+    }
+
+    /// A configured target answered over TCP as `peer`. It needs no dialling while that peer has a link.
+    pub(crate) fn target_leads_to(&mut self, now: Instant, target: &Target, peer: PeerId) {
+        let (key, dialer) = (TargetKey::Named(target.clone()), &mut self.neighbours.dialer);
+        match dialer.state(&key) {
+            None | Some(TargetState::Linked(_) | TargetState::Ourselves) => return,
+            Some(_) if peer == self.identity.peer_id() => dialer.ourselves(now, &key),
+            Some(_) if self.links.contains(peer) => dialer.linked(now, Some(&key), peer),
+            Some(_) => return,
+        }
+        self.outputs.push_back(Output::LinkChanged(peer));
+    }
+
+    /// The targets that are being dialled and have neither refused nor redirected this node.
+    pub(crate) fn unanswered_targets(&self) -> Vec<TargetKey> {
+        let pending = self.neighbours.dialer.status().filter(|target| match target.state {
+            TargetState::Dialling | TargetState::Waiting(_) => !target.reason.starts_with("refused: "),
+            _ => false,
+        });
+        pending.map(|target| target.key).collect()
+    }
+
+    /// Whether a configured target leads to `peer`.
+    pub(crate) fn is_configured(&self, peer: PeerId) -> bool {
+        self.neighbours.dialer.names(peer)
     }
 }
 

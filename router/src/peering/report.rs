@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use meshwork_api::model::{API_VERSION, Connection, ConnectionState, Connections, Direction as DirectionModel};
+use meshwork_tunnel::is_stream_address;
 
 use super::control::dialer::{Dialer, TargetKey, TargetState, TargetStatus};
 use super::control::{Direction, LinkSender, RejectedConnection};
@@ -32,21 +33,28 @@ pub(super) fn connections(
     dialer: &Dialer,
     refusals: Vec<RejectedConnection>,
 ) -> Connections {
-    let mut connections: Vec<_> = links.iter().map(|(_, link)| established(now, mesh, dialer, link)).collect();
+    let mut connections: Vec<_> = links.iter().map(|(_, link)| established(now, mesh, (links, dialer), link)).collect();
     connections.extend(dialer.status().filter_map(|target| pending(now, mesh, target)));
     connections.extend(refusals.into_iter().map(|caller| refused(now, caller)));
     Connections { api: API_VERSION, connections }
 }
 
-fn established(now: Instant, mesh: &Mesh, dialer: &Dialer, Link { sender: link, since, .. }: &Link) -> Connection {
+fn established(
+    now: Instant,
+    mesh: &Mesh,
+    (links, dialer): (&Links, &Dialer),
+    Link { sender: link, since, .. }: &Link,
+) -> Connection {
     let targets = dialer.status().filter(|target| target.state == TargetState::Linked(link.peer));
     Connection {
         peer: Some(link.peer),
         nickname: mesh.nickname(link.peer),
-        address: link.address.to_string(),
+        address: links.describe(link).1,
         direction: direction(link),
         state: ConnectionState::Established,
         reason: match (link.direction, &link.target) {
+            (Direction::Inbound, _) if is_stream_address(link.address) => "dialled by the peer over TCP".to_owned(),
+            (Direction::Outbound, _) if is_stream_address(link.address) => "no answer over UDP".to_owned(),
             (Direction::Inbound, _) if link.caller.named => "dialled by the peer as a configured target".to_owned(),
             (Direction::Inbound, _) => "dialled by the peer".to_owned(),
             (Direction::Outbound, Some(TargetKey::Named(target))) => format!("configured as {target}"),
@@ -62,6 +70,8 @@ fn established(now: Instant, mesh: &Mesh, dialer: &Dialer, Link { sender: link, 
 fn pending(now: Instant, mesh: &Mesh, target: TargetStatus) -> Option<Connection> {
     let (state, retry) = match target.state {
         TargetState::Linked(_) => return None,
+        // The TCP fallback reports these itself.
+        _ if matches!(target.key, TargetKey::Endpoint(_, address) if is_stream_address(address)) => return None,
         TargetState::Dialling => (ConnectionState::Connecting, None),
         TargetState::Waiting(at) => (ConnectionState::Retrying, Some(age(at, now))),
         TargetState::Elsewhere(at) => (ConnectionState::Redirected, Some(age(at, now))),

@@ -62,6 +62,7 @@ targets!(
     keys,
     admission,
     control,
+    tcp_fallback,
     datagrams,
     packets,
     probes,

@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{Paths, PeerName, Removed, Status};
+use super::{Paths, PeerName, Removed, Status, TcpFallback};
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -22,11 +22,14 @@ pub struct StatusReport {
     /// Number of threads that encrypt and decrypt; null if the daemon does not report it.
     #[serde(default)]
     pub datapath_workers: Option<usize>,
+    /// The TCP fallback; null if the daemon does not report it.
+    #[serde(default)]
+    pub tcp_fallback: Option<TcpFallback>,
 }
 
 impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
-        Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None }
+        Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None, tcp_fallback: None }
     }
 }
 
@@ -42,13 +45,17 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub idle: Vec<PeerId>,
+    /// Peers whose path uses the TCP fallback between this node and the peer or the first relay.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
+    pub tcp: Vec<PeerId>,
 }
 
 impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle }
+        Self { paths, idle, tcp: Vec::new() }
     }
 }
 

@@ -289,6 +289,9 @@ impl<'a> Encryptor<'a> {
 
     /// Never blocks, because that would stall both directions of every flow on this worker.
     fn send(&self, path: &Path, sealed: &[u8], segment_size: usize) -> io::Result<()> {
+        if path.endpoint.is_stream() {
+            return self.shared.send_segments(path.endpoint, &[IoSlice::new(sealed)], segment_size);
+        }
         let Outer { lane, sender, from_lane_port, traffic_class } = self.outer;
         let mut envelope = Envelope::new(path.endpoint.address, path.endpoint.source);
         (envelope.traffic_class, envelope.hop_limit) = (traffic_class, lane.hop_limit());

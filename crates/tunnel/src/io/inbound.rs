@@ -22,6 +22,7 @@ use crate::relay::fanout::{HEAD_LEN, open_body};
 use crate::relay::{RELAY_LEN, RelayHeader};
 use crate::session::peer::Endpoint;
 use crate::session::{Decryptor, Session};
+use crate::stream::is_stream_address;
 use crate::table::Table;
 
 /// Maximum GRO batches per receive call; see [`ReceiveBatch`].
@@ -58,7 +59,15 @@ impl<'a> Inbound<'a> {
         self.receiver.lane = lane;
         while self.receiver.writer.wants(lane, total) {
             total += socket.receive(&mut self.batch)? * BATCH_OVERHEAD;
-            total += self.receiver.take(&mut self.batch, &mut self.opened);
+            let drops = &self.receiver.shared.drops;
+            let arrivals = self.batch.arrivals_with_class().filter(|(arrival, _)| {
+                let is_spoofed = is_stream_address(arrival.from);
+                if is_spoofed {
+                    drops.add(Drop::Forged, 1);
+                }
+                !is_spoofed
+            });
+            total += self.receiver.take(arrivals, &mut self.opened);
             if !self.batch.is_full() {
                 break;
             }
@@ -83,6 +92,15 @@ impl<'a> Inbound<'a> {
                 return Ok(());
             }
         }
+    }
+}
+
+/// Processes datagrams that did not come from a socket, and leaves no backlog.
+pub(crate) fn receive_batch(shared: &Shared, arrival: Arrival<'_>) {
+    let mut receiver = Receiver { shared, writer: HostWriter::new(shared), lane: Lane::MAIN };
+    receiver.take(std::iter::once((arrival, 0)), &mut Vec::new());
+    while receiver.writer.has_backlog() {
+        receiver.writer.finish_round();
     }
 }
 
@@ -136,11 +154,15 @@ impl<'a> SessionCache<'a> {
 
 impl Receiver<'_> {
     /// Processes one receive call and returns its size in bytes. `spare` lends its allocation.
-    fn take(&mut self, batch: &mut ReceiveBatch, spare: &mut Vec<Opened<'static>>) -> usize {
+    fn take<'b>(
+        &mut self,
+        arrivals: impl Iterator<Item = (Arrival<'b>, u8)>,
+        spare: &mut Vec<Opened<'static>>,
+    ) -> usize {
         let table = self.shared.driver.table();
         let (mut current, mut opened) = (None, emptied(std::mem::take(spare)));
         let (mut received, mut delivered) = (0, 0);
-        for (arrival, class) in batch.arrivals_with_class() {
+        for (arrival, class) in arrivals {
             received += arrival.bytes.len();
             self.handle(&table, &mut current, (arrival, class), &mut opened);
             if received - delivered >= COALESCE_BYTES {

@@ -11,5 +11,6 @@ mod outbound;
 mod relay;
 mod shared;
 mod sockets;
+pub(crate) mod stream_input;
 pub(crate) mod tunnel;
 mod worker;

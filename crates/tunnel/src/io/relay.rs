@@ -138,7 +138,7 @@ fn send_copies<'a>(shared: &Shared, onward: &NextHop, hops: u8, packets: impl It
 
 /// Never blocks, because that would delay all inbound traffic.
 fn send(shared: &Shared, to: Endpoint, run: &[u8], segment_size: usize, count: usize) {
-    let send = || shared.socket.try_send_segments(to.address, to.source, &[IoSlice::new(run)], segment_size);
+    let send = || shared.send_segments(to, &[IoSlice::new(run)], segment_size);
     if !run.is_empty() && send().is_err() {
         shared.drops.add(Drop::SendFailed, count as u64);
     }

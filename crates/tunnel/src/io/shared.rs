@@ -1,10 +1,10 @@
 //! State shared by the tunnel's threads, and the handshake thread's event loop.
 
 use std::io::{self, IoSlice};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
 use meshwork_sys::tun::Tun;
@@ -24,6 +24,7 @@ use crate::packet::fragments::Reassembler;
 use crate::proto::{HandshakeFilter, Output, ProbeReport, Verdict};
 use crate::relay::RelayHeader;
 use crate::session::peer::{Endpoint, Peer};
+use crate::stream::StreamSink;
 use crate::table::Table;
 
 /// Maximum queued handshake and control messages, so that remote senders cannot crowd out other events.
@@ -93,6 +94,9 @@ pub(crate) struct Shared {
     pub(crate) multicast: Option<MulticastForwarder>,
     /// See [`crate::Tunnel::set_mirrors`].
     pub(crate) mirrors: OnceLock<Vec<(IpAddr, IpAddr)>>,
+    pub(crate) streams: OnceLock<Arc<dyn StreamSink>>,
+    /// Read-locked while another thread processes a stream's datagrams, so that a pause can wait for it.
+    pub(crate) stream_readers: RwLock<()>,
 }
 
 /// Locks a mutex even if its last holder panicked.
@@ -166,7 +170,19 @@ impl Shared {
         let relay = to.label.map(|label| RelayHeader::first(label).to_bytes());
         let relay = relay.as_ref().map_or(&[][..], |header| header);
         let slices = [IoSlice::new(relay), IoSlice::new(datagram)];
-        self.socket.try_send_segments(to.address, to.source, &slices, relay.len() + datagram.len())
+        self.send_segments(to, &slices, relay.len() + datagram.len())
+    }
+
+    /// Sends on a stream or the main socket, without waiting.
+    pub(crate) fn send_segments(&self, to: Endpoint, slices: &[IoSlice<'_>], segment_size: usize) -> io::Result<()> {
+        match to.is_stream() {
+            true => self.send_on_stream(to.address, slices, segment_size),
+            false => self.socket.try_send_segments(to.address, to.source, slices, segment_size),
+        }
+    }
+
+    fn send_on_stream(&self, to: SocketAddr, slices: &[IoSlice<'_>], segment_size: usize) -> io::Result<()> {
+        self.streams.get().ok_or(io::ErrorKind::NotConnected)?.send(to, slices, segment_size)
     }
 
     fn perform(&self, output: Output) {

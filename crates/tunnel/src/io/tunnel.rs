@@ -29,9 +29,11 @@ use crate::io::driver::Driver;
 use crate::io::multicast::{MulticastForwarder, capture};
 use crate::io::shared::{Event, Shared, lock};
 use crate::io::sockets::{LaneSockets, open_source_ports};
+use crate::io::stream_input::StreamInput;
 use crate::io::worker;
 use crate::multicast::{MulticastTable, SenderTraffic};
 use crate::proto::{HandshakeFilter, Machine};
+use crate::stream::StreamSink;
 
 /// Event queue size: enough for 1,000 peers connecting at once.
 const MAX_EVENTS: usize = 1024;
@@ -119,6 +121,8 @@ impl Tunnel {
             stopping: AtomicBool::new(false),
             events,
             mirrors: OnceLock::new(),
+            streams: OnceLock::new(),
+            stream_readers: Default::default(),
             failure: OnceLock::new(),
             handshakes: Default::default(),
             seek_relays,
@@ -171,6 +175,13 @@ impl Tunnel {
     /// drops other packets to `mirror`. Only the first call has an effect.
     pub fn set_mirrors(&self, pairs: &[(IpAddr, IpAddr)]) {
         self.shared.mirrors.get_or_init(|| pairs.to_vec());
+    }
+
+    /// Sends datagrams for [`crate::stream_address`]es to `sink`, and returns the input for the other direction. Only the
+    /// first sink is used.
+    pub fn attach_streams(&self, sink: Arc<dyn StreamSink>) -> StreamInput {
+        self.shared.streams.get_or_init(|| sink);
+        StreamInput(Arc::downgrade(&self.shared))
     }
 
     /// Stops forwarding after flushing the packets already read. New packets queue in the kernel.
@@ -368,6 +379,7 @@ impl Tunnel {
 impl Tunnel {
     fn end_threads(&mut self) {
         self.shared.stopping.store(true, Relaxed);
+        drop(self.shared.stream_readers.write());
         self.shared.wake.ring();
         self.wake();
         for thread in self.threads.drain(..) {

@@ -8,6 +8,7 @@ use meshwork_wire::PeerId;
 
 use super::{Machine, Output, PeerState};
 use crate::config::{Desired, TunnelPeer};
+use crate::stream::stream_address;
 use crate::table::routes::Origin;
 
 impl Machine {
@@ -92,6 +93,8 @@ impl Machine {
         }
         let eager = state.peer.eager && state.current.is_none();
         let newly_reachable = state.wanted_since.is_some() && former.endpoints != state.peer.endpoints;
+        let stream = stream_address(id);
+        let has_new_stream = state.peer.endpoints.contains(&stream) && !former.endpoints.contains(&stream);
         if former.noise_key != state.peer.noise_key {
             self.release_key(id, former.noise_key);
         }
@@ -103,6 +106,9 @@ impl Machine {
             self.attempt(id, now);
         } else if self.peers.get(&id).is_some_and(|state| state.peer.eager && state.liveness.at().is_none()) {
             self.handle_use(id, now);
+        }
+        if has_new_stream {
+            self.try_stream(id, stream, now);
         }
         self.reschedule(id);
     }

@@ -317,8 +317,11 @@ impl Machine {
         if stays {
             self.reopen(id, now);
         } else {
-            let how =
-                if endpoint.label.is_some() { "through a relay because no direct path responded" } else { "directly" };
+            let how = match endpoint.label {
+                Some(_) => "through a relay because no direct path responded",
+                None if endpoint.is_stream() => "over the TCP fallback",
+                None => "directly",
+            };
             self.switch_path(id, endpoint, former, format!("{reason} {how}"), now);
         }
         self.maintain_paths(id, now);

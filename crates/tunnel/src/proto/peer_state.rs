@@ -25,6 +25,7 @@ use crate::proto::path::selection::{ActivePath, LOSS_THRESHOLD, PathSelector, Pr
 use crate::proto::relay::circuits::PeerCircuits;
 use crate::session::Session;
 use crate::session::peer::{Endpoint, PathFeatures, Peer};
+use crate::stream;
 
 /// Initial handshake timeout, above any reasonable round-trip time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -86,7 +87,7 @@ impl Attempt {
     }
 
     fn failure(&self) -> String {
-        let target: Vec<String> = self.endpoints.iter().map(|target| target.address.to_string()).collect();
+        let target: Vec<String> = self.endpoints.iter().map(|target| stream::describe(target.address)).collect();
         match target.is_empty() {
             true => "no known endpoint; waiting for the peer or a relay".to_owned(),
             false => format!("no handshake response from {}", target.join(", ")),
@@ -363,6 +364,7 @@ impl PeerState {
             // No traffic is waiting. If the peer is dead, a handshake will search for it.
             Some(_) if is_silent => ProbeReason::Nothing,
             Some(endpoint) if endpoint.label.is_some() => ProbeReason::Direct,
+            Some(endpoint) if endpoint.is_stream() => ProbeReason::Udp,
             Some(_) if in_use.loss >= LOSS_THRESHOLD || has_low_mtu() => ProbeReason::Better,
             Some(_) if self.in_use => ProbeReason::Compare,
             Some(_) => ProbeReason::Nothing,
@@ -542,7 +544,10 @@ impl PeerState {
     pub(super) fn probe_sample(&self) -> Option<ProbeSample> {
         let candidate = self.active_candidate()?;
         let (sent, rtt) = candidate.probes.newest()?;
-        let reflexive_address = self.reflexive_address.filter(|_| candidate.is_direct()).map(|(address, _)| address);
+        let reflexive_address = self
+            .reflexive_address
+            .filter(|_| candidate.is_direct() && !candidate.endpoint.is_stream())
+            .map(|(address, _)| address);
         Some(ProbeSample { sent, rtt, reflexive_address })
     }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::lane::Lane;
 use crate::relay::Label;
 use crate::session::Session;
+use crate::stream::is_stream_address;
 
 /// Maximum bytes queued for a session: one TCP burst.
 const MAX_QUEUED_BYTES: usize = 128 * 1024;
@@ -36,6 +37,16 @@ impl Endpoint {
     /// Whether both identify the same path.
     pub(crate) fn is_same_path(&self, other: &Self) -> bool {
         (self.address, self.label) == (other.address, other.label)
+    }
+
+    /// Whether the first hop is a stream.
+    pub(crate) fn is_stream(&self) -> bool {
+        is_stream_address(self.address)
+    }
+
+    /// Whether a stream leads to the peer itself.
+    pub(crate) fn is_direct_stream(&self) -> bool {
+        self.label.is_none() && self.is_stream()
     }
 
     /// The direct path to the first hop.

@@ -86,7 +86,7 @@ impl Filters {
             self.installed = script;
         }
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay);
+        self.host_firewall.update(overlay, self.perimeter.tcp_port());
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }

@@ -9,7 +9,8 @@ use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, KeyId, Secrets};
 use meshwork_sys::udp::UdpSocket;
-use quinn::{ClientConfig, ConnectionError, Endpoint, Incoming};
+use meshwork_tunnel::is_stream_address;
+use quinn::{ClientConfig, ConnectError, ConnectionError, Endpoint, Incoming};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -231,7 +232,12 @@ async fn dial(
     caller: ConnectionRequest,
 ) -> Result<link::Admission, LinkError> {
     let mut last = LinkError::Unresolved(target.to_string());
+    let is_ipv4_only = endpoint.local_addr().is_ok_and(|local| link::canonical(local).is_ipv4());
     for address in resolve(target).await? {
+        if is_ipv4_only && address.is_ipv6() && !is_stream_address(address) {
+            last = ConnectError::InvalidRemoteAddress(address).into();
+            continue;
+        }
         let connection = match endpoint.connect_with(client.clone(), address, SERVER_NAME) {
             Ok(connecting) => timeout(HANDSHAKE_TIMEOUT, connecting)
                 .await

@@ -28,5 +28,6 @@ pub use redirect::{MAX_REDIRECT_ENDPOINTS, Redirect};
 pub use rejections::RejectedConnection;
 pub use socket::{ControlQueue, QueueSink};
 pub use tls::TlsError;
+pub(crate) use tls::tls_configs;
 
 pub use crate::compat::control_names::*;

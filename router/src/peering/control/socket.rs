@@ -1,7 +1,7 @@
 //! Lets QUIC share the UDP port of the encrypted tunnel.
 //!
 //! Only the tunnel's inbound thread reads the socket. It pushes control datagrams into [`ControlQueue`], from which
-//! quinn reads. Both send on the socket directly.
+//! quinn reads. Both send on the socket directly. Datagrams to a peer's stream address go to the TCP fallback instead.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,11 +9,11 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use meshwork_sys::udp::UdpSocket;
-use meshwork_tunnel::ControlSink;
+use meshwork_tunnel::{ControlSink, StreamSink, is_stream_address};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -34,6 +34,7 @@ pub struct ControlQueue {
     waiting: Mutex<Waiting>,
     dropped: AtomicU64,
     inbound_probes: InboundProbes,
+    streams: OnceLock<Arc<dyn StreamSink>>,
 }
 
 #[derive(Default)]
@@ -56,6 +57,11 @@ impl ControlQueue {
 
     pub(crate) const fn inbound_probes(&self) -> &InboundProbes {
         &self.inbound_probes
+    }
+
+    /// Sends the datagrams for stream addresses to `sink`.
+    pub(crate) fn attach_streams(&self, sink: Arc<dyn StreamSink>) {
+        self.streams.get_or_init(|| sink);
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -104,13 +110,13 @@ impl SharedSocket {
     pub(super) fn new(socket: Arc<UdpSocket>, queue: Arc<ControlQueue>) -> Self {
         Self { socket, queue }
     }
+}
 
-    /// On a dual-stack socket quinn dials IPv4-mapped addresses, and replies must match the dialled address.
-    fn as_dialled(&self, from: SocketAddr) -> SocketAddr {
-        match (self.socket.local_address(), from) {
-            (SocketAddr::V6(_), SocketAddr::V4(v4)) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
-            _ => from,
-        }
+/// quinn is told that the socket is dual-stack, or it would not dial stream addresses. It then uses IPv4-mapped addresses.
+fn mapped(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(v4) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
+        SocketAddr::V6(_) => address,
     }
 }
 
@@ -129,7 +135,15 @@ impl AsyncUdpSocket for SharedSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let segment = transmit.segment_size.unwrap_or(transmit.contents.len());
         let slices = [IoSlice::new(transmit.contents)];
-        match self.socket.try_send_segments(transmit.destination, transmit.src_ip, &slices, segment) {
+        let to = transmit.destination;
+        let sent = match self.queue.streams.get() {
+            Some(streams) if is_stream_address(to) => streams.send(to, &slices, segment),
+            _ if self.socket.local_address().is_ipv4() => {
+                self.socket.try_send_segments(super::link::canonical(to), transmit.src_ip, &slices, segment)
+            }
+            _ => self.socket.try_send_segments(to, transmit.src_ip, &slices, segment),
+        };
+        match sent {
             Ok(()) => Ok(()),
             // An unreachable network is treated as packet loss too.
             Err(error) => {
@@ -152,7 +166,7 @@ impl AsyncUdpSocket for SharedSocket {
             let Some(room) = buffer.get_mut(..datagram.bytes.len()) else { continue };
             room.copy_from_slice(&datagram.bytes);
             *meta = RecvMeta {
-                addr: self.as_dialled(datagram.from),
+                addr: mapped(datagram.from),
                 len: datagram.bytes.len(),
                 stride: datagram.bytes.len(),
                 ecn: None,
@@ -168,7 +182,7 @@ impl AsyncUdpSocket for SharedSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.socket.local_address())
+        Ok(mapped(self.socket.local_address()))
     }
 
     fn max_transmit_segments(&self) -> usize {

@@ -52,8 +52,11 @@ pub(super) struct QuicConfigs {
     pub(super) client: ClientConfig,
 }
 
-/// Builds the QUIC configuration from the node's identity.
-pub(super) fn quic_configs(identity: &Identity, reset_key: &[u8; 32]) -> Result<QuicConfigs, TlsError> {
+/// Builds the TLS configuration of both roles for the ALPN identifier `protocol`.
+pub(crate) fn tls_configs(
+    identity: &Identity,
+    protocol: &[u8],
+) -> Result<(rustls::ServerConfig, rustls::ClientConfig), TlsError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = certified_key(identity, &provider)?;
     let verifier = Arc::new(AnyRawKey { algorithms: provider.signature_verification_algorithms });
@@ -62,7 +65,7 @@ pub(super) fn quic_configs(identity: &Identity, reset_key: &[u8; 32]) -> Result<
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::clone(&verifier) as Arc<dyn ClientCertVerifier>)
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&key))));
-    server.alpn_protocols = vec![PROTOCOL_NAME.to_vec()];
+    server.alpn_protocols = vec![protocol.to_vec()];
     server.send_tls13_tickets = 0;
 
     let mut client = rustls::ClientConfig::builder_with_provider(provider)
@@ -70,10 +73,15 @@ pub(super) fn quic_configs(identity: &Identity, reset_key: &[u8; 32]) -> Result<
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(key)));
-    client.alpn_protocols = vec![PROTOCOL_NAME.to_vec()];
+    client.alpn_protocols = vec![protocol.to_vec()];
     client.resumption = rustls::client::Resumption::disabled();
     client.enable_sni = false;
+    Ok((server, client))
+}
 
+/// Builds the QUIC configuration from the node's identity.
+pub(super) fn quic_configs(identity: &Identity, reset_key: &[u8; 32]) -> Result<QuicConfigs, TlsError> {
+    let (server, client) = tls_configs(identity, PROTOCOL_NAME)?;
     let transport = Arc::new(transport());
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
     server.transport_config(Arc::clone(&transport)).migration(true);

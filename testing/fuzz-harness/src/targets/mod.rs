@@ -17,6 +17,7 @@ mod rows;
 mod settings;
 mod state;
 mod takeover;
+mod tcp_fallback;
 mod tunnel;
 
 use crate::target::{Bound, Target};
@@ -55,6 +56,7 @@ pub const TARGETS: &[Target] = &[
         bound: bound(64, FRAME, 1100, 4),
     },
     Target { name: "control", run: links::control, seeds: links::control_seeds, bound: bound(64, FRAME, 1400, 2) },
+    Target { name: "tcp_fallback", run: tcp_fallback::run, seeds: tcp_fallback::seeds, bound: bound(64, 64, 9000, 1) },
     Target {
         name: "datagrams",
         run: tunnel::datagrams,

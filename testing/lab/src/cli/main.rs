@@ -246,6 +246,9 @@ enum Command {
         /// Name of the lab.
         #[arg(long, value_name = "LAB", default_value = "bench")]
         name: String,
+        /// Compare the TCP fallback with a UDP relay instead.
+        #[arg(long, conflicts_with_all = ["results", "only"])]
+        tcp_fallback: bool,
     },
     /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
     BenchLoad(bench::load::Options),
@@ -361,7 +364,8 @@ fn run(subcommand: Command) -> Result<ExitCode> {
             Ok(exit_code(scale::run_with(&name, hosts, keep_requested(), &options)?))
         }
         Command::Join { hosts, joining } => Ok(exit_code(scale::join::run(hosts, joining)?)),
-        Command::Bench { results, cache, only, rounds, name } => {
+        Command::Bench { tcp_fallback: true, rounds, name, .. } => done(bench::fallback::run(&name, rounds.into())),
+        Command::Bench { results, cache, only, rounds, name, .. } => {
             let all = bench::Workload::value_variants().iter();
             let parts: Vec<_> = all.copied().filter(|part| only.is_empty() || only.contains(part)).collect();
             let (rounds, results) = (rounds.into(), results.as_deref());

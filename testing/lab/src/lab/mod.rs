@@ -132,6 +132,14 @@ impl Lab {
         self.fabric.partition(&groups.iter().map(numbers).collect::<Vec<_>>())
     }
 
+    /// Drops all UDP from and to a host, or stops doing so.
+    ///
+    /// # Errors
+    /// If the nftables update fails.
+    pub fn set_udp_blocked(&self, number: u16, is_blocked: bool) -> Result<()> {
+        self.fabric().set_udp_blocked(self.host(number).number(), is_blocked)
+    }
+
     /// Removes all cuts and partitions.
     ///
     /// # Errors

@@ -113,6 +113,18 @@ impl Fabric {
         Ok(self.namespace.run(|| nft::apply(&script))??)
     }
 
+    pub(crate) fn set_udp_blocked(&self, host: HostNumber, is_blocked: bool) -> Result<()> {
+        let chain = format!("inet meshlab no_udp_{host}");
+        let mut script = format!("add chain {chain} {{ type filter hook forward priority 0; }}\nflush chain {chain}\n");
+        if is_blocked {
+            for field in ["saddr", "daddr"] {
+                let matches = [format!("ip {field} {}", host.address4()), format!("ip6 {field} {}", host.address6())];
+                script.extend(matches.map(|address| format!("add rule {chain} {address} meta l4proto udp drop\n")));
+            }
+        }
+        Ok(self.namespace.run(|| nft::apply(&script))??)
+    }
+
     /// Removes all cuts and partitions.
     ///
     /// # Errors

@@ -78,6 +78,10 @@ impl Namespace {
         let mut command = Command::new(program);
         process::in_netns(&mut command, &self.open()?)?;
         command.stdin(Stdio::null());
+        // The machine's proxy is unreachable from a lab.
+        for name in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
+            command.env_remove(name).env_remove(name.to_ascii_uppercase());
+        }
         Ok(command)
     }
 

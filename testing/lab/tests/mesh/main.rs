@@ -22,6 +22,7 @@ mod partition;
 mod random_bytes;
 mod report;
 mod rootless;
+mod tcp_fallback;
 mod three_hosts;
 mod trace;
 mod untrusted_clients;

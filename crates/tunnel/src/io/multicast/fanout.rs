@@ -110,7 +110,10 @@ impl<'a> FanoutSender<'a> {
         let (batch, (packets, bytes)) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.carried));
         if let Some((endpoint, sealed)) = self.paths.first().map(|path| path.endpoint).zip(batch.sealed(&self.out)) {
             let slices = [IoSlice::new(sealed)];
-            let send = |size| self.shared.socket.send_segments(endpoint.address, endpoint.source, &slices, size);
+            let send = |size| match endpoint.is_stream() {
+                true => self.shared.send_segments(endpoint, &slices, size),
+                false => self.shared.socket.send_segments(endpoint.address, endpoint.source, &slices, size),
+            };
             if let Err(error) = send(batch.segment_size()) {
                 self.shared.drops.add(Drop::SendFailed, batch.segments() as u64);
                 tracing::trace!(%error, to = %endpoint.address, "failed to send packets");

@@ -8,6 +8,7 @@ use crate::config::CandidateStatus;
 use crate::proto::path::mtu::MtuDiscovery;
 use crate::proto::path::probes::{PendingProbe, Probes};
 use crate::session::peer::Endpoint;
+use crate::stream;
 
 /// Probe spacing in a trial, which avoids bursts that queues would drop.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,6 +42,12 @@ pub(crate) struct TrialResult {
     pub(crate) at: Instant,
     asked: u32,
     lost: u32,
+}
+
+impl TrialResult {
+    pub(crate) const fn is_lossless(self) -> bool {
+        self.lost == 0
+    }
 }
 
 /// A candidate path to a peer.
@@ -181,8 +188,8 @@ impl Candidate {
     /// The path's name in status text.
     pub(crate) fn name(&self) -> String {
         match &self.via[..] {
-            [] if self.is_direct() => self.endpoint.address.to_string(),
-            [] => format!("relay {}", self.endpoint.address),
+            [] if self.is_direct() => stream::describe(self.endpoint.address),
+            [] => format!("relay {}", stream::describe(self.endpoint.address)),
             relays => format!("relay {}", relays.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
         }
     }

@@ -21,6 +21,7 @@ use crate::proto::path::selection::{ActivePath, Choice, ProbeReason};
 use crate::proto::peer_state::PeerState;
 use crate::proto::{Machine, Output, Path};
 use crate::session::peer::{Endpoint, PathFeatures};
+use crate::stream::is_stream_address;
 use probes::ProbeReport;
 
 /// Keepalive interval for idle eager peers. Some NATs expire mappings after 20 s.
@@ -49,7 +50,7 @@ impl Machine {
         self.probe_ports(id, now);
         self.reconsider(id, now);
         match (need, round) {
-            (ProbeReason::Direct, Some(_)) => self.send_hole_punch(id, true, now),
+            (ProbeReason::Direct | ProbeReason::Udp, Some(_)) => self.send_hole_punch(id, true, now),
             // The relay may have an outdated address for this node.
             (ProbeReason::Failover, Some(0)) => self.refresh_circuits(id, now),
             _ => {}
@@ -125,7 +126,7 @@ impl Machine {
             if is_in_use {
                 state.untranslated_address = report.seen.filter(|_| is_direct && report.is_untranslated);
             }
-            if let Some(seen) = report.seen.filter(|_| is_direct) {
+            if let Some(seen) = report.seen.filter(|seen| is_direct && !is_stream_address(*seen)) {
                 self.record_reflexive_address(id, seen, now);
             }
         }
@@ -215,6 +216,33 @@ impl Machine {
         self.path_changes.push_back(PathChange { at: now, peer: id, endpoint: endpoint.address, via, reason });
         self.reopen(id, now);
         self.handle_neighbour_move(id, now);
+        if endpoint.is_direct_stream() || former.endpoint.is_some_and(|former| former.is_direct_stream()) {
+            self.reset_backoffs(now);
+        }
+    }
+
+    /// Looks for relays and direct paths to all peers again, because UDP has probably failed or recovered for them too.
+    fn reset_backoffs(&mut self, now: Instant) {
+        for id in self.active_peers().map(|state| state.peer.id).collect::<Vec<_>>() {
+            self.refresh_circuits(id, now);
+            if let Some(state) = self.peers.get_mut(&id) {
+                state.candidates.probe_now(now);
+                state.relaying.expect_answer(now);
+            }
+            self.reschedule(id);
+        }
+    }
+
+    /// Tries a stream that has just connected.
+    pub(super) fn try_stream(&mut self, id: PeerId, address: SocketAddr, now: Instant) {
+        let Some(state) = self.peers.get_mut(&id) else { return };
+        if state.current.is_none() || state.liveness.is_dead() {
+            return self.also_initiate_to(id, Endpoint { address, source: None, label: None }, now);
+        }
+        // An idle UDP path may have failed unnoticed, and relaying for others needs a validated direct path.
+        state.monitor_briefly(now);
+        state.candidates.probe_now(now);
+        state.candidates.probe_direct(now);
     }
 
     /// Takes the path changes since the last call, oldest first.
@@ -235,9 +263,9 @@ impl Machine {
 }
 
 impl PeerState {
-    /// Relays do not carry congestion marks onward, so relayed paths use RFC 6040's compatibility mode.
+    /// Relays and streams do not carry congestion marks onward, so their paths use RFC 6040's compatibility mode.
     fn features(&self) -> PathFeatures {
-        let is_direct = self.endpoint.is_some_and(|endpoint| endpoint.label.is_none());
+        let is_direct = self.endpoint.is_some_and(|endpoint| endpoint.label.is_none() && !endpoint.is_stream());
         PathFeatures {
             lanes: self.supports_lanes,
             ecn: self.supports_lanes && is_direct,

@@ -55,7 +55,7 @@ impl ProbeRequest {
         let to = if self.from_lane_port { session.peer.path.load().as_ref()?.endpoint } else { from };
         let (received, next) = session.progress();
         let report = ProbeReport {
-            seen: from.label.is_none().then_some(from.address),
+            seen: (from.label.is_none() && !from.is_stream()).then_some(from.address),
             received,
             next,
             lanes: true,
@@ -102,7 +102,7 @@ pub(crate) fn is_on_active_path(header: Header, plaintext: &[u8]) -> bool {
 /// The contents of an extended reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ProbeReport {
-    /// The request's source address. `None` on a relayed path.
+    /// The request's source address. `None` on a relayed path or a stream.
     pub(crate) seen: Option<SocketAddr>,
     /// Packets received in this session.
     pub(crate) received: u64,

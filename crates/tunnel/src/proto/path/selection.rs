@@ -3,11 +3,12 @@
 //! The active path is monitored continuously. The others are probed:
 //! - until one replies, if the active path is missing or unresponsive;
 //! - with backoff, to replace a relay with a direct path;
+//! - regularly, to replace a stream with a direct UDP path;
 //! - if the active path is lossy or its MTU is too low;
 //! - otherwise occasionally, to find a much faster path.
 //!
 //! Traffic moves only to a path that has just replied. To prevent flapping, a failed path needs a longer trial each
-//! time, and a voluntary switch needs a large improvement.
+//! time, and a voluntary switch needs a large improvement. A UDP path that works is never left for a stream.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -60,6 +61,8 @@ pub(crate) enum ProbeReason {
     Compare,
     /// Replace a relay with a direct path.
     Direct,
+    /// Replace a stream with a direct UDP path.
+    Udp,
     /// The active path is lossy or its MTU is too low.
     Better,
     /// The active path is missing or unresponsive.
@@ -76,6 +79,7 @@ impl ProbeReason {
             // An idle relay circuit is almost free.
             Self::Direct if in_use.is_idle => seconds(&[1, 2, 5, 3600]),
             Self::Direct => seconds(&[1, 2, 5, 10, 30, 60]),
+            Self::Udp => seconds(&[1, 2, 5]),
             Self::Better => seconds(&[2, 5, 15, 60]),
             // Back off, because the peer may be overloaded.
             Self::Failover => Some(in_use.repeat * 2_u32.pow(count.min(4))),
@@ -155,7 +159,8 @@ impl PathSelector {
         }
         let is_in_use = |candidate: &Candidate| in_use.is_some_and(|in_use| in_use.is_same_path(&candidate.endpoint));
         self.list.retain(|candidate| {
-            candidate.advertised || !candidate.is_direct() || candidate.probes.rtt().is_some() || is_in_use(candidate)
+            let is_validated = candidate.probes.rtt().is_some() && !candidate.endpoint.is_stream();
+            candidate.advertised || !candidate.is_direct() || is_validated || is_in_use(candidate)
         });
     }
 
@@ -210,9 +215,13 @@ impl PathSelector {
             candidate.probes.loss().is_some_and(|loss| loss >= BROKEN_LOSS) && !candidate.probes.answers()
         };
         let works = |candidate: &&Candidate| candidate.is_direct() && !loses(candidate);
-        let answered =
-            self.list.iter().filter(works).filter_map(|candidate| Some((candidate.probes.rtt()?, candidate.endpoint)));
-        answered.min_by_key(|(rtt, _)| *rtt).map(|(_, endpoint)| endpoint)
+        // A stream exists because UDP has failed, so a UDP path must have answered its latest probe to be preferred.
+        let has_stream = self.list.iter().any(|candidate| candidate.endpoint.is_direct_stream());
+        let rank = |candidate: &&Candidate| {
+            (has_stream && !candidate.probes.answers(), candidate.endpoint.is_stream(), candidate.probes.rtt())
+        };
+        let answered = self.list.iter().filter(works).filter(|candidate| candidate.probes.rtt().is_some());
+        answered.min_by_key(rank).map(|candidate| candidate.endpoint)
     }
 
     pub(crate) fn get(&self, endpoint: Endpoint) -> Option<&Candidate> {
@@ -272,6 +281,7 @@ impl PathSelector {
         let is_later = !self.rounds.is_multiple_of(UNVALIDATED_ROUND_INTERVAL);
         let rests = |candidate: &Candidate| match need {
             ProbeReason::Failover => is_later && candidate.probes.rtt().is_none(),
+            ProbeReason::Udp if !candidate.is_direct() => true,
             _ => candidate.hold_down_until.is_some_and(|until| until > now),
         };
         let has_alternative = self.list.iter().any(|candidate| !in_use.is_on(candidate) && !rests(candidate));
@@ -283,7 +293,7 @@ impl PathSelector {
         for candidate in self.list.iter_mut().filter(is_probed) {
             let probe_count = match need {
                 ProbeReason::Failover => 1,
-                ProbeReason::Direct if candidate.is_direct() => candidate.validation_probes(),
+                ProbeReason::Direct | ProbeReason::Udp if candidate.is_direct() => candidate.validation_probes(),
                 ProbeReason::Better => LOSS_TRIAL_PROBES,
                 _ => COMPARISON_PROBES.max(if candidate.loses { LOSS_TRIAL_PROBES } else { 0 }),
             };
@@ -329,7 +339,9 @@ impl PathSelector {
                 * self.load_factor(candidate)
                 * if candidate.is_direct() { 1.0 } else { SWITCH_RATIO }
         };
-        let best = self.list.iter().filter(answers).min_by(|one, other| price(one).total_cmp(&price(other)));
+        let best = self.list.iter().filter(answers).min_by(|one, other| {
+            one.endpoint.is_stream().cmp(&other.endpoint.is_stream()).then(price(one).total_cmp(&price(other)))
+        });
         let Some(best) = best else { return Choice::Stay };
         let is_there = in_use.moved.is_some_and(|moved| moved.is_same_path(&best.endpoint));
         let former = in_use.endpoint.and_then(|endpoint| self.get(endpoint));
@@ -374,13 +386,29 @@ impl PathSelector {
         let is_other = |candidate: &&Candidate| {
             !in_use.is_on(candidate) && (candidate.is_direct() || present.is_direct() || !passes(candidate))
         };
-        let tried = self.list.iter().filter(is_other).filter(|candidate| !candidate.mtu.is_below_minimum());
+        // A stream to the peer gives way only to a direct path, because a relay would probably use a stream too.
+        let is_eligible = |candidate: &&Candidate| match present.endpoint.is_stream() {
+            true => candidate.is_direct() || !present.is_direct(),
+            false => !candidate.endpoint.is_stream(),
+        };
+        let tried = self.list.iter().filter(is_other).filter(is_eligible);
+        let tried = tried.filter(|candidate| !candidate.mtu.is_below_minimum());
         let fresh = tried.filter_map(|candidate| {
             let verdict =
                 candidate.verdict.filter(|verdict| now.saturating_duration_since(verdict.at) < TRIAL_LIFETIME)?;
             Some((candidate, candidate.tried_cost(verdict)? * self.load_factor(candidate)))
         });
-        let Some((best, found)) = fresh.min_by(|one, other| one.1.total_cmp(&other.1)) else { return Choice::Stay };
+        // Whatever its round-trip time, since a stream adds head-of-line blocking.
+        let restores_udp = |candidate: &Candidate| {
+            let is_lossless = candidate.verdict.is_some_and(|verdict| verdict.is_lossless());
+            endpoint.is_stream() && candidate.is_direct() && !candidate.endpoint.is_stream() && is_lossless
+        };
+        let best =
+            fresh.min_by(|one, other| restores_udp(other.0).cmp(&restores_udp(one.0)).then(one.1.total_cmp(&other.1)));
+        let Some((best, found)) = best else { return Choice::Stay };
+        if restores_udp(best) {
+            return Choice::Take(best.endpoint, format!("{} is now reachable over UDP", best.name()));
+        }
         let avoids_relay = best.is_direct() && !present.is_direct();
         let bound = if avoids_relay { price * DIRECT_PREFERENCE } else { price / SWITCH_RATIO };
         if found >= bound {

@@ -135,7 +135,8 @@ impl PeerState {
                     return false;
                 }
                 let is_short = in_use.silence.is_some_and(|(_, waited)| waited < in_use.repeat * RETRIES_BEFORE_RELAY);
-                !is_short && !matches!(self.need(in_use), ProbeReason::Nothing | ProbeReason::Compare)
+                !is_short
+                    && !matches!(self.need(in_use), ProbeReason::Nothing | ProbeReason::Compare | ProbeReason::Udp)
             }
         }
     }

@@ -19,6 +19,7 @@ use crate::proto::{Machine, PeerState};
 use crate::relay::Label;
 use crate::relay::control::{ControlMessage, MAX_REFLEXIVE_ADDRESSES, OpenRequest, RejectReason};
 use crate::session::peer::Endpoint;
+use crate::stream::is_stream_address;
 use crate::table::LabelEntry;
 
 /// Circuit lifetime without a refresh.
@@ -241,7 +242,7 @@ impl Machine {
             return;
         }
         state.last_hole_punch = Some(now);
-        for address in at.into_iter().take(MAX_REFLEXIVE_ADDRESSES) {
+        for address in at.into_iter().take(MAX_REFLEXIVE_ADDRESSES).filter(|address| !is_stream_address(*address)) {
             state.candidates.learn(Endpoint { address, source: None, label: None }, Vec::new(), device_mtu, now);
         }
         if answer {

@@ -47,6 +47,7 @@ fn render(rule: &Accept) -> String {
     let interfaces = match rule.interfaces {
         Interfaces::In(prefix) => format!("iifname \"{prefix}*\""),
         Interfaces::Out(prefix) => format!("oifname \"{prefix}*\""),
+        Interfaces::Any => String::new(),
     };
     let destination = rule.destination.map(|prefix| {
         let family = if prefix.addr().is_ipv4() { "ip" } else { "ip6" };
@@ -56,7 +57,8 @@ fn render(rule: &Accept) -> String {
         }
     });
     let port = rule.port.map(|(protocol, port)| format!(" {protocol} dport {port}"));
-    format!("{interfaces}{}{} accept {TAG}", destination.unwrap_or_default(), port.unwrap_or_default())
+    let matches = format!("{interfaces}{}{}", destination.unwrap_or_default(), port.unwrap_or_default());
+    format!("{} accept {TAG}", matches.trim_start())
 }
 
 /// The nft script that brings a listing with handles up to date; empty if it already is.

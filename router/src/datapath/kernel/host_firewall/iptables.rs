@@ -100,6 +100,7 @@ fn render(rule: &Accept) -> String {
     match rule.interfaces {
         Interfaces::In(prefix) => format!("{destination}-i {prefix}+ {port}-j ACCEPT"),
         Interfaces::Out(prefix) => format!("{destination}-o {prefix}+ {port}-j ACCEPT"),
+        Interfaces::Any => format!("{destination}{port}-j ACCEPT"),
     }
 }
 

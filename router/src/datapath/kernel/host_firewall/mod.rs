@@ -136,8 +136,9 @@ impl HostFirewall {
         Ok(Self { enabled, sent: None, wake, thread: Some((sender, thread)) })
     }
 
-    pub(super) fn update(&mut self, overlay: &Overlay) {
-        let rules = if self.enabled { rules::required(overlay) } else { Vec::new() };
+    pub(super) fn update(&mut self, overlay: &Overlay, tcp_port: Option<u16>) {
+        let all = || rules::required(overlay).into_iter().chain(tcp_port.map(Accept::tcp_listener)).collect();
+        let rules = if self.enabled { all() } else { Vec::new() };
         if let Some((sender, _)) = self.thread.as_ref().filter(|_| self.sent.as_ref() != Some(&rules)) {
             // The receiver is gone once a disabled thread has cleaned up.
             let _ = sender.send(rules.clone());

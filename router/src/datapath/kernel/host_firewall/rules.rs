@@ -27,9 +27,10 @@ const OUTPUT: &str = "OUTPUT";
 pub(super) enum Interfaces {
     In(&'static str),
     Out(&'static str),
+    Any,
 }
 
-/// One accept rule. Every rule is limited to our interfaces.
+/// One accept rule. All but the TCP listener's are limited to our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accept {
     pub(super) hook: &'static str,
@@ -42,6 +43,10 @@ pub(super) struct Accept {
 impl Accept {
     fn all(hook: &'static str, interfaces: Interfaces) -> Self {
         Self { hook, interfaces, destination: None, port: None }
+    }
+
+    pub(super) fn tcp_listener(port: u16) -> Self {
+        Self { port: Some(("tcp", port)), ..Self::all(INPUT, Interfaces::Any) }
     }
 
     fn input(prefix: &'static str, destination: IpNet) -> Self {

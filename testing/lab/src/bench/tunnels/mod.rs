@@ -8,6 +8,7 @@
 mod baselines;
 mod bulk;
 mod datapath;
+pub mod fallback;
 mod flood;
 pub mod load;
 mod measure;

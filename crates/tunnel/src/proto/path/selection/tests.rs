@@ -25,6 +25,20 @@ fn answer(candidates: &mut PathSelector, endpoint: Endpoint, count: u64, rtt: Du
 }
 
 #[test]
+fn a_slow_udp_path_is_preferred_to_a_fast_stream() {
+    let (mut candidates, now, udp) = (PathSelector::default(), Instant::now(), endpoint(1, None));
+    let stream = Endpoint { address: crate::stream_address(PeerId([1; 16])), ..udp };
+    candidates.update(&[stream.address, udp.address], None, FULL, now);
+    answer(&mut candidates, stream, 3, Duration::from_millis(1), now);
+    let now = answer(&mut candidates, udp, 3, Duration::from_millis(90), now);
+    assert_eq!(candidates.choose(on(Some(udp)), now), Choice::Stay);
+    for active in [None, Some(stream)] {
+        assert!(matches!(candidates.choose(on(active), now), Choice::Take(taken, _) if taken == udp));
+    }
+    assert_eq!(candidates.direct(), Some(udp));
+}
+
+#[test]
 fn bounds_learnt_candidates_and_keeps_advertised_ones() {
     let (mut candidates, now) = (PathSelector::default(), Instant::now());
     let advertised: Vec<SocketAddr> = (0..17).map(|number| endpoint(number, None).address).collect();

@@ -1,0 +1,73 @@
+//! The listening socket, and the limits on connections that have not authenticated.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+use tokio::task::AbortHandle;
+
+/// Beyond this, the oldest handshake is closed. Idle clients therefore cannot keep members out.
+const MAX_HANDSHAKES: usize = 128;
+/// Beyond this, connections from one IPv4 address or IPv6 /64 are refused.
+const MAX_HANDSHAKES_PER_SOURCE: usize = 16;
+
+const BACKLOG: i32 = 256;
+
+/// `[::]` takes both families, or IPv4 alone if the kernel lacks IPv6. Without `SO_REUSEPORT`, so that the port is never
+/// shared with a web server by accident.
+pub(super) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let is_any = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let socket = match Socket::new(Domain::for_address(address), Type::STREAM, None) {
+        Err(_) if is_any => return bind((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        socket => socket?,
+    };
+    if is_any {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// The tasks of unauthenticated connections with their sources, oldest first.
+#[derive(Default)]
+pub(super) struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
+
+impl Handshakes {
+    /// Calls `spawn` unless the source is at its limit. Returns whether a connection was refused or closed for room.
+    pub(super) fn start(&mut self, address: IpAddr, spawn: impl FnOnce() -> AbortHandle) -> bool {
+        let source = match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address => address,
+        };
+        self.0.retain(|(_, task)| !task.is_finished());
+        if self.0.iter().filter(|(known, _)| *known == source).count() >= MAX_HANDSHAKES_PER_SOURCE {
+            return true;
+        }
+        self.0.push_back((source, spawn()));
+        let evicted = if self.0.len() > MAX_HANDSHAKES { self.0.pop_front() } else { None };
+        evicted.inspect(|(_, task)| task.abort()).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_source_is_limited_and_the_oldest_handshake_gives_way() {
+        let mut handshakes = Handshakes::default();
+        let oldest = tokio::spawn(std::future::pending::<()>());
+        assert!(!handshakes.start([192, 0, 2, 0].into(), || oldest.abort_handle()));
+        let mut start =
+            |address| handshakes.start(address, || tokio::spawn(std::future::pending::<()>()).abort_handle());
+        let refused = (0..20).filter(|host| start([0x2001, 0xdb8, 0, 0, 0, 0, 0, *host].into())).count();
+        assert_eq!(refused, 20 - MAX_HANDSHAKES_PER_SOURCE);
+        assert_eq!((1..=112).filter(|host| start([192, 0, 2, *host].into())).count(), 1);
+        assert!(oldest.await.unwrap_err().is_cancelled());
+    }
+}
