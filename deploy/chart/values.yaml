@@ -11,7 +11,8 @@ cni:
   binDir: /opt/cni/bin
   confDir: /etc/cni/net.d
 
-# To join an existing mesh, set this to the output of `kubectl meshwork invite` in a member cluster.
+# To join an existing mesh, set this to the output of `kubectl meshwork token create` in a member cluster, preferably with
+# `--set-file join=FILE`. An invitation works too.
 join: ""
 
 # Create ServiceImports and EndpointSlices for exported Services (requires the Multi-Cluster Services API). DNS works without

@@ -56,6 +56,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Trace(arguments) => crate::trace::run(global, arguments),
         Command::Routes => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
+        Command::Token(command) => done(crate::token::run(global, &client, command)),
         Command::Invite(arguments) => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),
         Command::Map { file } => map::map(global, &client, file.as_deref()),

@@ -7,7 +7,7 @@ use crate::cli::Command;
 
 /// `scripts/man-pages` and the reference generator find subcommands under headings that end with "commands:".
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Setup", &["check", "join", "invite", "leave", "secret"]),
+    ("Setup", &["check", "join", "token", "invite", "leave", "secret"]),
     (
         "Diagnostic",
         &[
@@ -35,7 +35,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 const EXAMPLES: &[&str] = &[
     "join                                   # create a mesh",
-    "join 192.0.2.1 --secret-file secret    # join it from another host",
+    "token create > token                   # create a join token",
+    "join --token-file token                # join with it on another host",
     "attach web                             # attach a container",
     "connections                            # find out why a peer does not connect",
     "policy explain shop/web shop/db 5432   # find out why a connection is dropped",

@@ -55,7 +55,7 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
 }
 
 /// The first IPv4 and IPv6 address of live peers, starting with this node.
-fn addresses(peers: &[Peer]) -> Vec<String> {
+pub(crate) fn addresses(peers: &[Peer]) -> Vec<String> {
     let live = peers.iter().filter(|peer| peer.is_self || peer.state == PeerState::Alive);
     let both = live.flat_map(|peer| {
         let of =

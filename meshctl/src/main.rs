@@ -32,6 +32,7 @@ mod service;
 mod style;
 mod subprocess;
 mod table;
+mod token;
 mod trace;
 mod ui;
 mod units;

@@ -13,7 +13,7 @@
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
-//! [`api`], [`tasks`], `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! [`api`], [`tasks`], `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
 pub mod api;
@@ -21,6 +21,7 @@ mod compat;
 pub mod config;
 #[doc(hidden)]
 pub mod connectivity;
+mod credentials;
 pub mod daemon;
 pub mod datapath;
 mod dns;
@@ -53,6 +54,7 @@ mod timers;
 mod trace;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
+pub use credentials::redeem_token;
 #[doc(hidden)]
 pub use fallback::fuzzing::parse_tcp_fallback_input;
 #[doc(hidden)]

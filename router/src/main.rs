@@ -6,6 +6,10 @@ use meshwork_router::config::Settings;
 use meshwork_router::daemon;
 
 fn main() -> ExitCode {
+    if std::env::args_os().skip(1).eq([meshwork_credentials::redeem::SUBCOMMAND]) {
+        let redeemed = meshwork_router::redeem_token().inspect_err(|reason| eprintln!("{reason}"));
+        return redeemed.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     let (mut settings, sources) = meshwork_settings::parse_with_sources::<Settings>(std::env::args_os());
     let log_format = settings.log_format;
     // The file is merged already. Merging it again would undo a variable that turns a switch off.

@@ -8,6 +8,7 @@ pub mod check;
 pub mod client;
 mod compat;
 pub mod connectivity;
+pub mod credentials;
 pub mod dns;
 pub mod event;
 pub mod flows;

@@ -1,5 +1,5 @@
 # The mesh secret, written by the first node. Helm keeps it on uninstall, because nodes keep their state.
-# To join an existing mesh, set the key `join` to the output of `kubectl meshwork invite` before the first node starts.
+# To join an existing mesh, set the key `join` to the output of `kubectl meshwork token create` before the first node starts.
 # The key is omitted when empty, so that reapplying this manifest does not clear it.
 apiVersion: v1
 kind: Secret

@@ -34,6 +34,9 @@ pub(crate) enum ClusterError {
     /// The Secret contains an invalid invitation.
     #[error("Secret {SECRET}, key `join`: {0}")]
     Invitation(InvitationError),
+    /// The Secret's join token is invalid or was refused.
+    #[error("Secret {SECRET}, key `join`: {0}")]
+    Token(String),
     /// The Secret was changed, or this host belonged to another mesh.
     #[error(
         "Secret {SECRET} does not contain this node's secret from {0:?}; restore it (as `accepted` during a rotation), or delete the file to join a different mesh"

@@ -24,6 +24,7 @@ mod prepare;
 mod reconcile;
 mod secret;
 mod services;
+mod token;
 mod uninstall;
 
 use std::path::Path;

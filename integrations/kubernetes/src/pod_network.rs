@@ -87,6 +87,14 @@ pub(crate) async fn agree(
     Ok(network)
 }
 
+/// The ranges in `MESHD_IPAM_RANGE`, which override all others.
+pub(crate) async fn configured_ranges(client: &Client, namespace: &str) -> Result<Vec<IpNet>, ClusterError> {
+    let map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(SETTINGS).await;
+    let map = map.map_err(ClusterError::request("get ConfigMap meshwork"))?;
+    let text = map.and_then(|map| map.data?.remove("MESHD_IPAM_RANGE")).unwrap_or_default();
+    Ok(meshwork_settings::list_items(&text).flat_map(str::parse).collect())
+}
+
 /// The network that this node's daemon has already run with.
 pub(crate) fn in_use(state_dir: &Path) -> Result<Option<PodNetwork>, ClusterError> {
     if !state_dir.join(DATABASE).exists() {

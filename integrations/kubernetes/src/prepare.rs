@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client};
+use meshwork_credentials::grant::JoinSettings;
 use meshwork_identity::{Invitation, Secret};
 use meshwork_kubernetes::{Connection, DiskCache};
 use meshwork_pod_network::Family;
@@ -60,6 +61,8 @@ struct Settings {
     service_range: Vec<String>,
     secret_file: Vec<PathBuf>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    cluster_secret: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     ipam_range: Vec<IpNet>,
     ip_family: Option<Family>,
     node_encryption_api_port: Option<u16>,
@@ -68,17 +71,38 @@ struct Settings {
 }
 
 /// Settings for joining an existing mesh.
-#[derive(Debug, Serialize, PartialEq)]
+#[derive(Debug, Default, Serialize, PartialEq)]
 #[serde(rename_all = "kebab-case")]
 struct Joined {
     peer: Vec<String>,
-    /// The mesh already has a ring, so this cluster must not bootstrap one.
-    ipam_init: &'static str,
+    /// Set if the range already has a ring, so that this cluster does not bootstrap one.
+    ipam_init: Option<&'static str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_range: Vec<IpNet>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ipam_pool: Vec<String>,
+    dns_domain: Option<String>,
 }
 
 impl From<Invitation> for Joined {
     fn from(invitation: Invitation) -> Self {
-        Self { peer: invitation.members, ipam_init: "join" }
+        Self { peer: invitation.members, ipam_init: Some("join"), ..Self::default() }
+    }
+}
+
+impl Joined {
+    /// The settings from a token, for a cluster that may have configured its own pod ranges.
+    fn granted(granted: &JoinSettings, configured: &[IpNet], service_ranges: &[String]) -> Self {
+        let services: Vec<IpNet> = service_ranges.iter().flat_map(|range| range.parse()).collect();
+        let shares_ring = configured.iter().all(|range| range.addr().is_ipv6() || granted.ranges.contains(range));
+        let settings = granted.clone().with_ranges(configured).without_other_ranges_in(&services);
+        Self {
+            peer: settings.peers,
+            ipam_init: shares_ring.then_some("join"),
+            other_range: settings.other_ranges,
+            ipam_pool: settings.pools,
+            dns_domain: settings.dns_domain,
+        }
     }
 }
 
@@ -133,11 +157,22 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
     let secrets = secret::of_cluster(client.clone(), &place.namespace, &args.state_dir.join(USED)).await?;
     let revision = revision(&client, place).await?;
     let cluster_uid = cluster_uid(client.clone()).await?;
-    let (service_range, invitation) = (service_ranges(client.clone()).await?, secrets.invitation.as_ref());
+    let service_range = service_ranges(client.clone()).await?;
+    let (invitation, joined) = match &secrets.granted {
+        None => (secrets.invitation.clone(), secrets.invitation.clone().map(Joined::from)),
+        Some(granted) => {
+            let configured = pod_network::configured_ranges(&client, &place.namespace).await?;
+            let JoinSettings { peers: members, ranges, .. } = granted.clone().with_ranges(&configured);
+            let invitation = Invitation { secret: secrets.used.clone(), members, ranges };
+            (Some(invitation), Some(Joined::granted(granted, &configured, &service_range)))
+        }
+    };
+    let (invitation, named) =
+        (invitation.as_ref(), secrets.granted.as_ref().and_then(|granted| granted.cluster.clone()));
     let network = pod_network::agree(&client, args, &service_range, invitation).await?;
     let settings = Settings {
         nickname: place.node.clone(),
-        cluster: cluster_name(&cluster_uid),
+        cluster: named.unwrap_or_else(|| cluster_name(&cluster_uid)),
         cluster_uid,
         node_uid: node_uid(&client, place).await?,
         service_range,
@@ -146,7 +181,8 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
         node_encryption_api_port: unusual_api_port(client).await?,
         // After all requests, so that an outage leaves the files that the cached settings refer to.
         secret_file: write_secrets(&secrets, &args.state_dir)?,
-        joined: secrets.invitation.map(Joined::from),
+        cluster_secret: write_cluster_secrets(&secrets, &args.state_dir)?,
+        joined,
     };
     let text = toml::to_string(&settings).map_err(|error| ClusterError::Entry(error.to_string()))?;
     Ok(Prepared { node: settings.nickname, revision, secret_files: settings.secret_file, settings: text })
@@ -175,6 +211,17 @@ fn write_secrets(secrets: &Secrets, folder: &Path) -> Result<Vec<PathBuf>, Clust
     let Some(other) = &secrets.accepted else { return remove(&accepted).map(|()| vec![used]) };
     write(&accepted, other)?;
     Ok(vec![used, accepted])
+}
+
+/// Writes the other clusters' secrets and returns the values of `--cluster-secret`.
+fn write_cluster_secrets(secrets: &Secrets, folder: &Path) -> Result<Vec<String>, ClusterError> {
+    let mut values = Vec::new();
+    for (number, shared) in secrets.of_other_clusters.iter().enumerate() {
+        let file = folder.join(format!("cluster-secret-{number}"));
+        put(&file, format!("{}\n", shared.secret).as_bytes(), PRIVATE)?;
+        values.push(format!("{}={}", shared.cluster.as_deref().unwrap_or_default(), file.display()));
+    }
+    Ok(values)
 }
 
 /// Identifies the cluster by the UID of `kube-system`, which lasts as long as the cluster.
@@ -230,6 +277,7 @@ mod tests {
             node_uid: "u".into(),
             service_range: vec!["10.96.0.0/16".into()],
             secret_file: vec!["/s".into()],
+            cluster_secret: Vec::new(),
             ipam_range: Vec::new(),
             ip_family: None,
             node_encryption_api_port: None,

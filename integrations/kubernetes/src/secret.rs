@@ -8,21 +8,25 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use meshwork_api::credentials::SharedSecret;
+use meshwork_credentials::grant::JoinSettings;
+use meshwork_credentials::token::Token;
 use meshwork_identity::{Invitation, Secret, SecretError};
 
 use crate::error::{ClusterError, has_code};
+use crate::token;
 
 /// The manifest creates this Secret empty. Permission to create Secrets here would allow creating node bootstrap tokens.
 pub(crate) const SECRET: &str = "meshwork";
 
 /// Key of the primary secret: 64 hex digits.
-const USED: &str = "secret";
+pub(crate) const USED: &str = "secret";
 
 /// Key of the additional secret accepted during a rotation.
 const ACCEPTED: &str = "accepted";
 
-/// Key of the invitation to an existing mesh, from `meshctl invite`. The manifest can set it.
-const JOIN: &str = "join";
+/// Key of the token or invitation for an existing mesh. The manifest can set it.
+pub(crate) const JOIN: &str = "join";
 
 /// Head start for nodes with a secret on disk, so that an existing mesh restores a lost Secret.
 const HEAD_START: Duration = Duration::from_secs(2);
@@ -34,9 +38,18 @@ pub(crate) struct Secrets {
     pub(crate) accepted: Option<Secret>,
     /// Set if the cluster joins an existing mesh.
     pub(crate) invitation: Option<Invitation>,
+    /// Set if the cluster has joined with a token.
+    pub(crate) granted: Option<JoinSettings>,
+    pub(crate) of_other_clusters: Vec<SharedSecret>,
 }
 
-/// Reads the cluster's secrets. An empty Secret is initialized from the invitation, else from `file`, else randomly. The first
+impl Secrets {
+    fn new(used: Secret, accepted: Option<Secret>) -> Self {
+        Self { used, accepted, invitation: None, granted: None, of_other_clusters: Vec::new() }
+    }
+}
+
+/// Reads the cluster's secrets. An empty Secret is initialized from the token or invitation, else from `file`, else randomly. The first
 /// writer wins.
 pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> Result<Secrets, ClusterError> {
     let secrets: Api<SecretObject> = Api::namespaced(client, namespace);
@@ -44,9 +57,16 @@ pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> 
     let mut waits = own.is_none();
     loop {
         let found = secrets.get(SECRET).await.map_err(ClusterError::request("get Secret meshwork"))?;
+        if let Some(next) = token::advance(&found, own.as_ref()).await? {
+            replace(&secrets, &next).await?;
+            continue;
+        }
         let invitation = invitation(&found)?;
         match read(&found).map_err(ClusterError::Secret)? {
-            Some(secrets) => return agree(Secrets { invitation, ..secrets }, own.as_ref(), file),
+            Some(secrets) => {
+                let (granted, of_other_clusters) = (token::settings(&found)?, token::cluster_secrets(&found)?);
+                return agree(Secrets { invitation, granted, of_other_clusters, ..secrets }, own.as_ref(), file);
+            }
             None if invitation.is_none() && std::mem::take(&mut waits) => {
                 tokio::time::sleep(HEAD_START).await;
                 continue;
@@ -58,16 +78,20 @@ pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> 
             (None, Some(own)) => own.clone(),
             (None, None) => new()?,
         };
-        let ours = agree(Secrets { used: offered, accepted: None, invitation }, own.as_ref(), file)?;
-        // Compare-and-swap on the resource version: a concurrent write causes a 409.
-        match secrets.replace(SECRET, &PostParams::default(), &with(found, &ours.used)).await {
-            Ok(_) => {
-                tracing::info!(namespace, name = SECRET, "initialized the mesh Secret");
-                return Ok(ours);
-            }
-            Err(error) if has_code(&error, 409) => {}
-            Err(error) => return Err(ClusterError::request("update Secret meshwork")(error)),
+        let ours = agree(Secrets { invitation, ..Secrets::new(offered, None) }, own.as_ref(), file)?;
+        if replace(&secrets, &with(found, &ours.used)).await? {
+            tracing::info!(namespace, name = SECRET, "initialized the mesh Secret");
+            return Ok(ours);
         }
+    }
+}
+
+/// Compare-and-swap on the resource version. Returns false if another node wrote first.
+pub(crate) async fn replace(secrets: &Api<SecretObject>, object: &SecretObject) -> Result<bool, ClusterError> {
+    match secrets.replace(SECRET, &PostParams::default(), object).await {
+        Ok(_) => Ok(true),
+        Err(error) if has_code(&error, 409) => Ok(false),
+        Err(error) => Err(ClusterError::request("update Secret meshwork")(error)),
     }
 }
 
@@ -84,8 +108,12 @@ fn agree(secrets: Secrets, own: Option<&Secret>, file: &Path) -> Result<Secrets,
 
 fn new() -> Result<Secret, ClusterError> {
     let mut random = [0; 32];
-    aws_lc_rs::rand::fill(&mut random).map_err(|_| std::io::Error::other("cannot get random bytes from the kernel"))?;
+    fill_random(&mut random)?;
     Ok(Secret::generate(random))
+}
+
+pub(crate) fn fill_random(bytes: &mut [u8]) -> std::io::Result<()> {
+    aws_lc_rs::rand::fill(bytes).map_err(|_| std::io::Error::other("cannot get random bytes from the kernel"))
 }
 
 fn with(mut object: SecretObject, secret: &Secret) -> SecretObject {
@@ -102,13 +130,13 @@ fn read(object: &SecretObject) -> Result<Option<Secrets>, SecretError> {
     };
     let Some(used) = value(USED).map(parse).transpose()? else { return Ok(None) };
     let accepted = value(ACCEPTED).filter(|value| !value.0.is_empty());
-    Ok(Some(Secrets { used, accepted: accepted.map(parse).transpose()?, invitation: None }))
+    Ok(Some(Secrets::new(used, accepted.map(parse).transpose()?)))
 }
 
-/// Returns `None` if the key is missing or empty.
+/// Returns `None` if the key is missing, empty or a token.
 fn invitation(object: &SecretObject) -> Result<Option<Invitation>, ClusterError> {
     let text = object.data.as_ref().and_then(|data| data.get(JOIN)).map(|value| String::from_utf8_lossy(&value.0));
-    let text = text.filter(|text| !text.trim().is_empty());
+    let text = text.filter(|text| !text.trim().is_empty() && !Token::is_meant(text));
     text.map(|text| Invitation::parse(&text)).transpose().map_err(ClusterError::Invitation)
 }
 

@@ -165,9 +165,13 @@ pub(crate) enum Command {
         #[arg(long)]
         force: bool,
     },
+    /// Create, list and revoke join tokens
+    #[command(subcommand)]
+    Token(crate::token::TokenCommand),
     /// Print an invitation for another host or cluster
     ///
-    /// The invitation contains the mesh secret, so anyone who has it can join.
+    /// The invitation contains the mesh secret, so anyone who has it can join until the next rotation. Prefer
+    /// `token create`.
     #[command(after_help = examples(&["invite --address gateway.example"]))]
     Invite(InviteArguments),
     /// Draw clusters, nodes, links and paths as SVG

@@ -10,6 +10,7 @@ mod paths;
 mod rollback;
 mod routes;
 mod service;
+mod token;
 
 use std::fs::File;
 use std::io::Read as _;
@@ -34,8 +35,11 @@ const MAX_SECRET_FILE: u64 = 1024;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct JoinArguments {
-    /// Existing nodes as HOST or HOST:PORT, or one invitation from `meshctl invite`. Omit to create a new mesh
+    /// Existing nodes as HOST or HOST:PORT, or one token or invitation. Omit to create a new mesh
     address: Vec<String>,
+    /// File that contains the output of `meshctl token create`; - reads standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["address", "secret_file"])]
+    token_file: Option<PathBuf>,
     /// File that contains the mesh secret, such as a copy of another host's /var/lib/meshwork/secret
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
@@ -66,6 +70,8 @@ pub(crate) fn join(global: &Global, client: &Client, arguments: &JoinArguments) 
     let joined = start(global, client, &paths, arguments);
     if !matches!(joined, Ok(true)) {
         before.restore(global, &paths);
+    } else {
+        paths::remove(&paths.claim())?;
     }
     joined.context("failed to join (fix the cause and run `meshctl join` again)")
 }
@@ -105,6 +111,13 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
             config.display()
         );
     }
+    if let Some(file) = &arguments.token_file {
+        let address = vec![token::read(file)?];
+        return prepare(paths, &JoinArguments { address, token_file: None, ..arguments.clone() });
+    }
+    if let Some((arguments, settings)) = token::expand(paths, arguments)? {
+        return write_config(paths, &arguments, &settings);
+    }
     if let Some(invitation) = invitation::expand(paths, arguments)? {
         return prepare(paths, &invitation);
     }
@@ -118,6 +131,11 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
         }
         None => {}
     }
+    write_config(paths, arguments, "")
+}
+
+/// `more` holds further lines of the file.
+fn write_config(paths: &InstallPaths, arguments: &JoinArguments, more: &str) -> anyhow::Result<()> {
     let quoted = |text: &String| serde_json::to_string(text).map_err(anyhow::Error::from);
     let peers = arguments.address.iter().map(quoted).collect::<anyhow::Result<Vec<_>>>()?;
     let mut text =
@@ -133,7 +151,7 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
         text.push_str(&format!("cluster = {}\n", quoted(cluster)?));
     }
     text.push_str(&arguments.routes.settings()?);
-    paths::write(&config, &text, 0o644)
+    paths::write(&paths.config(), &(text + more), 0o644)
 }
 
 fn read_secret(path: &Path) -> anyhow::Result<Secret> {
@@ -262,6 +280,7 @@ mod tests {
         let address = address.iter().map(ToString::to_string).collect();
         JoinArguments {
             address,
+            token_file: None,
             secret_file: secret.map(Path::to_owned),
             cluster: Some("east\"1".to_owned()),
             ipam_range: vec![],

@@ -32,6 +32,16 @@ impl InstallPaths {
         self.0.join("var/lib/meshwork/secret")
     }
 
+    /// A secret of another cluster, from a join token.
+    pub(super) fn cluster_secret(&self, number: usize) -> PathBuf {
+        self.0.join(format!("var/lib/meshwork/cluster-secret-{number}"))
+    }
+
+    /// Identifies this host to a token's issuer during a join.
+    pub(super) fn claim(&self) -> PathBuf {
+        self.0.join("var/lib/meshwork/join-claim")
+    }
+
     /// Exists if the host was booted with systemd (sd_booted(3)).
     pub(super) fn systemd(&self) -> PathBuf {
         self.0.join("run/systemd/system")

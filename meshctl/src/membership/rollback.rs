@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::Context as _;
+use meshwork_identity::MAX_CLUSTER_SECRETS;
 
 use super::paths::{self, InstallPaths};
 use super::{purge, service};
@@ -40,6 +41,7 @@ impl Snapshot {
         }
         if !self.had_secret {
             results.push(paths::remove(&paths.secret()));
+            results.extend((0..MAX_CLUSTER_SECRETS).map(|number| paths::remove(&paths.cluster_secret(number))));
         }
         for error in results.into_iter().filter_map(Result::err) {
             eprintln!("meshctl: failed to roll back: {}", sanitize(&format!("{error:#}")));

@@ -16,6 +16,7 @@ mod policy;
 mod routes;
 mod services;
 mod status;
+mod tokens;
 mod trace;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ pub(crate) use policy::policies;
 pub(crate) use routes::routes;
 pub(crate) use services::services;
 pub(crate) use status::status;
+pub(crate) use tokens::tokens;
 pub(crate) use trace::trace;
 
 use crate::style;

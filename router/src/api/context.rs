@@ -1,9 +1,13 @@
 //! The state that API handlers and the handlers of peers' requests share.
 
+use std::sync::Arc;
+
 use axum::extract::FromRef;
 
 use super::Services;
 use super::connectivity::ConnectivityTests;
+use super::errors::ApiError;
+use crate::credentials::Credentials;
 use crate::flows::Collector;
 use crate::trace;
 
@@ -14,13 +18,20 @@ pub(crate) struct Context {
     pub(super) connectivity_tests: ConnectivityTests,
     pub(super) trace: trace::Agent,
     pub(crate) flows: Collector,
+    /// `None` only under [`super::serve`].
+    credentials: Option<Arc<Credentials>>,
 }
 
 impl Context {
-    pub(super) fn new(services: Services) -> Self {
+    pub(crate) fn new(services: Services, credentials: Option<Arc<Credentials>>) -> Self {
         let trace = trace::Agent::new(services.node.clone(), services.dns.clone(), services.policy_controller.clone());
         let flows = Collector::start(services.node.clone(), &services.policy_controller);
-        Self { services, connectivity_tests: ConnectivityTests::default(), flows, trace }
+        Self { services, connectivity_tests: ConnectivityTests::default(), flows, trace, credentials }
+    }
+
+    pub(super) fn credentials(&self) -> Result<&Credentials, ApiError> {
+        let missing = || ApiError::not_found("unknown_noun", "this server does not manage credentials", "use meshd");
+        self.credentials.as_deref().ok_or_else(missing)
     }
 }
 

@@ -25,12 +25,15 @@ mod streams;
 mod subnet_routes;
 mod takeover;
 mod tcp_metrics;
+mod tokens;
 mod trace;
 
 pub use crate::compat::api::*;
 pub use crate::listener::ListenerState;
+pub(crate) use context::Context;
 pub use metrics::{bind as bind_metrics, serve as serve_metrics};
 pub use routes::serve;
+pub(crate) use routes::serve_with;
 
 pub use streams::Slots as StreamSlots;
 

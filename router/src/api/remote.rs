@@ -1,7 +1,8 @@
 //! Serves the requests of other nodes ([`crate::rpc`]).
 
 use super::context::Context;
-use super::{connectivity, flows, netcheck};
+use super::{connectivity, flows, netcheck, tokens};
+use crate::credentials::{RedeemToken, RevokeToken};
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
 /// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
@@ -27,6 +28,8 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
         name if name.starts_with(crate::trace::METHOD_PREFIX) => context.trace.serve(call).await,
         flows::ReadFlows::NAME => call.serve::<flows::ReadFlows, _>(|_, query| flows::serve_page(context, query)).await,
         flows::ReadMap::NAME => call.serve::<flows::ReadMap, _>(|_, _| flows::serve_map(context)).await,
+        RedeemToken::NAME => tokens::serve_redeem(context, call).await,
+        RevokeToken::NAME => tokens::serve_revoke(context, call).await,
         _ => Err(Refusal::UnknownMethod),
     }
 }

@@ -22,6 +22,7 @@ use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use super::{
     Services, connectivity, dns, flows, leases, netcheck, ping, pods, policy, remote, services, streams, takeover,
+    tokens,
 };
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
@@ -40,8 +41,16 @@ pub async fn serve(
     services: Services,
     listener_state: watch::Receiver<ListenerState>,
 ) -> std::io::Result<()> {
+    serve_with(listener, Context::new(services, None), listener_state).await
+}
+
+/// Like [`serve`], with the state that [`Services`] lacks.
+pub(crate) async fn serve_with(
+    listener: UnixListener,
+    context: Context,
+    listener_state: watch::Receiver<ListenerState>,
+) -> std::io::Result<()> {
     let listener = Pausable { listener, listener_state: listener_state.clone() };
-    let context = Context::new(services);
     meshwork_supervisor::spawn("peer request server", remote::serve(context.clone()));
     axum::serve(listener, router(context)).with_graceful_shutdown(closed(listener_state)).await
 }
@@ -56,6 +65,8 @@ fn router(context: Context) -> Router {
         .route("/v1/clusters", get(clusters))
         .route("/v1/clusters/remove", post(revoke_cluster))
         .route("/v1/clusters/admit", post(admit))
+        .route("/v1/tokens", get(tokens::list).post(tokens::create))
+        .route("/v1/tokens/revoke", post(tokens::revoke))
         .route("/v1/links", get(links))
         .route("/v1/paths", get(paths))
         .route("/v1/ping", post(ping::ping))

@@ -41,11 +41,12 @@ use tokio::sync::{mpsc, watch};
 use self::carrier::{Carried, Carrier};
 use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
-use crate::api::{self, ListenerState, Services, StreamSlots};
+use crate::api::{self, Context, ListenerState, Services, StreamSlots};
 use crate::config::{
     BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart, Settings,
     Takeover, meaningless_variables,
 };
+use crate::credentials::{Credentials, Tokens};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::guard;
 use crate::datapath::kernel::perimeter::Perimeter;
@@ -208,9 +209,12 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
+    let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
+    let credentials = Credentials::start(node.clone(), tokens, parts.control.accept_exchanges());
     let streams = StreamSlots::default();
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
-    let servers = Servers::start(ports.api, ports.metrics, services, listener_state);
+    let context = Context::new(services, Some(credentials));
+    let servers = Servers::start(ports.api, ports.metrics, context, listener_state);
     let (mtu, workers) = (parts.mtu, parts.tunnel.workers());
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();

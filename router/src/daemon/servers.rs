@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::api::{self, ListenerState, Services};
+use crate::api::{self, Context, ListenerState};
 
 /// The grace period for requests at shutdown. An idle client must not keep the daemon alive.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -49,11 +49,11 @@ impl Servers {
     pub(super) fn start(
         api: UnixListener,
         metrics: TcpListener,
-        services: Services,
+        context: Context,
         listener_state: Arc<watch::Sender<ListenerState>>,
     ) -> Self {
-        let metrics = api::serve_metrics(metrics, services.node.clone(), listener_state.subscribe());
-        let api = api::serve(api, services, listener_state.subscribe());
+        let metrics = api::serve_metrics(metrics, context.services.node.clone(), listener_state.subscribe());
+        let api = api::serve_with(api, context, listener_state.subscribe());
         Self { listener_state, tasks: [supervise("metrics server", metrics), supervise("API server", api)] }
     }
 

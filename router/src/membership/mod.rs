@@ -10,6 +10,7 @@ pub(crate) mod report;
 pub(crate) mod roster;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tokens;
 mod trust;
 mod unnamed;
 mod writer;

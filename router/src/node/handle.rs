@@ -12,6 +12,9 @@ use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_credentials::grant::JoinSettings;
+use meshwork_credentials::ledger::TokenRecord;
+use meshwork_credentials::token::TokenId;
 use meshwork_dns::MetricsSnapshot;
 use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
@@ -29,6 +32,7 @@ use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::membership::names::find_node;
+use crate::membership::tokens::{self, ListedToken};
 use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
 use crate::observe::work::Work;
@@ -174,6 +178,13 @@ impl NodeHandle {
         fn tcp_fallback() -> model::TcpFallback = node.fallback.report(&node.mesh);
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
+
+        fn secrets() -> Secrets = node.mesh.trust().secrets().clone();
+        fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
+        fn publish_tokens(records: Vec<(TokenId, TokenRecord)>) -> () =
+            tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);
+        fn join_settings(cluster: Option<String>) -> Result<JoinSettings, String> =
+            tokens::join_settings(&node.mesh, cluster);
 
         fn ipam() -> model::Ipam = node.ipam();
         fn known_holders() -> KnownHolders = node.known_holders();

@@ -60,6 +60,7 @@ targets!(
     gossip,
     firewall,
     keys,
+    credentials,
     admission,
     control,
     tcp_fallback,

@@ -1,7 +1,7 @@
 //! The routes of the control API, with their request and response types.
 
 use super::{Document, schema};
-use crate::{check, connectivity, dns, event, flows, health, model, netcheck, policy, service};
+use crate::{check, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, service};
 
 pub(super) fn describe(api: &mut Document) {
     api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
@@ -22,6 +22,13 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/clusters", "List clusters").returns::<model::Clusters>();
     api.post("/v1/clusters/remove", "Revoke a cluster").body::<model::ClusterName>().returns::<model::RevokedCluster>();
     api.post("/v1/clusters/admit", "Readmit a revoked cluster").body::<model::ClusterName>().returns::<model::Done>();
+    api.get("/v1/tokens", "List join tokens").returns::<credentials::Tokens>();
+    api.post("/v1/tokens", "Create a join token")
+        .body::<credentials::TokenRequest>()
+        .returns::<credentials::CreatedToken>();
+    api.post("/v1/tokens/revoke", "Revoke a join token")
+        .body::<credentials::TokenRevocation>()
+        .returns::<model::Done>();
 
     api.get("/v1/paths", "List active and candidate data paths").returns::<model::PathsReport>();
     api.post("/v1/ping", "Probe the data path to a peer once")

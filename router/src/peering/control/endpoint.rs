@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use meshwork_gossip::neighbours::ConnectionRequest;
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::dialer::TargetKey;
 use super::duplicate::Run;
+use super::exchange::{Exchange, ExchangeEvent};
 use super::link::{self, ADMISSION_TIMEOUT, Direction, LinkError, LinkEvent, LinkId, Local};
 use super::rejections::{RejectedConnection, RejectionLog};
 use super::runtime::QuicRuntime;
@@ -40,6 +41,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a peer has restarted, the endpoint can take 30 s to become idle, which must not delay a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Credential exchanges that wait for their task. Further ones are closed.
+const QUEUED_EXCHANGES: usize = 64;
+
 /// The QUIC endpoint on the shared socket.
 pub struct ControlEndpoint {
     endpoint: Endpoint,
@@ -56,6 +60,7 @@ struct Shared {
     is_overloaded: AtomicBool,
     refused: RejectionCounters,
     callers: Mutex<RejectionLog>,
+    exchanges: OnceLock<mpsc::Sender<ExchangeEvent>>,
 }
 
 /// Counters of rejected links.
@@ -94,6 +99,7 @@ impl ControlEndpoint {
             is_overloaded: AtomicBool::new(false),
             refused: RejectionCounters::default(),
             callers: Mutex::default(),
+            exchanges: OnceLock::new(),
         });
         meshwork_supervisor::spawn("QUIC listener", accept(endpoint.clone(), Arc::clone(&shared)));
         Ok(Self { endpoint, client: configs.client, shared, timers })
@@ -102,6 +108,13 @@ impl ControlEndpoint {
     /// The timers that QUIC uses, for the event loop to share.
     pub(crate) const fn timers(&self) -> &Timers {
         &self.timers
+    }
+
+    /// Starts accepting credential exchanges. Only the first caller receives them.
+    pub(crate) fn accept_exchanges(&self) -> mpsc::Receiver<ExchangeEvent> {
+        let (sender, events) = mpsc::channel(QUEUED_EXCHANGES);
+        self.shared.exchanges.get_or_init(|| sender);
+        events
     }
 
     /// Dials in the background and sends `caller` in the greeting. The result arrives as a [`LinkEvent`].
@@ -186,6 +199,13 @@ impl Shared {
         LinkId(self.next_link.fetch_add(1, Ordering::Relaxed))
     }
 
+    fn report_exchange(&self, event: ExchangeEvent) {
+        if let Some(exchanges) = self.exchanges.get() {
+            // The other end retries.
+            let _ = exchanges.try_send(event);
+        }
+    }
+
     fn count(&self, error: &LinkError) {
         match error {
             LinkError::Refused(Refused::WrongSecret) | LinkError::Rejected(Refused::WrongSecret) => {
@@ -253,7 +273,7 @@ async fn dial(
     Err(last)
 }
 
-async fn resolve(target: &TargetKey) -> Result<Vec<SocketAddr>, LinkError> {
+pub(super) async fn resolve(target: &TargetKey) -> Result<Vec<SocketAddr>, LinkError> {
     match target {
         TargetKey::Endpoint(_, address) => Ok(vec![*address]),
         TargetKey::Named(target) => tokio::net::lookup_host((target.host.as_str(), target.port))
@@ -283,13 +303,20 @@ async fn admit(incoming: Incoming, shared: Arc<Shared>) {
     let address = link::canonical(incoming.remote_address());
     let proof = async {
         let connection = incoming.await?;
-        let proof = link::authenticate_inbound(connection, &shared.local);
+        let proof = async {
+            if Exchange::is_negotiated(&connection) {
+                shared.report_exchange(Exchange::accept(connection, shared.local.key).await?);
+                return Ok(None);
+            }
+            link::authenticate_inbound(connection, &shared.local).await.map(Some)
+        };
         timeout(shared.proof_timeout(), proof).await.unwrap_or(Err(LinkError::Slow))
     };
     let proof = timeout(shared.admission_timeout(), proof).await.unwrap_or(Err(LinkError::Slow));
     shared.in_admission.fetch_sub(1, Ordering::Relaxed);
     let admission = match proof {
-        Ok(authenticated) => link::accept_or_redirect(authenticated, &shared.local, &shared.events).await,
+        Ok(None) => return,
+        Ok(Some(authenticated)) => link::accept_or_redirect(authenticated, &shared.local, &shared.events).await,
         Err(error) => Err(error),
     };
     match admission {

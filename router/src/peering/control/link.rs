@@ -423,12 +423,16 @@ pub(super) async fn accept_or_redirect(
 }
 
 fn channel(connection: &Connection, local: &Local) -> Result<(Channel, Arc<Secrets>), LinkError> {
+    Ok((channel_binding(connection, local.key)?, local.secrets.load_full()))
+}
+
+pub(super) fn channel_binding(connection: &Connection, ours: PublicKey) -> Result<Channel, LinkError> {
     let theirs = peer_key(connection).ok_or(LinkError::Misbehaved("missing Ed25519 raw public key"))?;
     let mut exporter = [0; 32];
     connection
         .export_keying_material(&mut exporter, EXPORTER_LABEL, b"")
         .map_err(|_| LinkError::Misbehaved("no TLS keying material exporter"))?;
-    Ok((Channel { exporter, ours: local.key, theirs }, local.secrets.load_full()))
+    Ok(Channel { exporter, ours, theirs })
 }
 
 /// Runs a step with a timeout. On failure, closes the connection with the rejection's code, if any.

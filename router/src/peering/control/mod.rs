@@ -9,6 +9,7 @@ pub mod decoders;
 pub mod dialer;
 mod duplicate;
 mod endpoint;
+mod exchange;
 mod framing;
 pub(crate) mod inbound_probe;
 mod link;
@@ -23,6 +24,7 @@ mod transport;
 
 pub use duplicate::{Evidence, Run, Tag};
 pub use endpoint::{ControlEndpoint, EndpointError};
+pub(crate) use exchange::{Exchange, ExchangeDialer, ExchangeEvent};
 pub use link::{Answer, Direction, LinkError, LinkEvent, LinkId, LinkRequest, LinkSender, Outgoing};
 pub use redirect::{MAX_REDIRECT_ENDPOINTS, Redirect};
 pub use rejections::RejectedConnection;

@@ -23,6 +23,9 @@ use super::reset;
 /// The ALPN identifier. Other QUIC protocols and versions fail in the handshake.
 const PROTOCOL_NAME: &[u8] = b"meshwork/1";
 
+/// The ALPN identifier of credential exchanges.
+pub(super) const EXCHANGE_PROTOCOL: &[u8] = b"meshwork-credentials/1";
+
 /// QUIC idle timeout. Gossip closes a silent link earlier: after 10 s, or up to 25 s under overload.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,6 +53,8 @@ pub(super) struct QuicConfigs {
     pub(super) endpoint: EndpointConfig,
     pub(super) server: ServerConfig,
     pub(super) client: ClientConfig,
+    /// The client of credential exchanges.
+    pub(super) exchange: ClientConfig,
 }
 
 /// Builds the TLS configuration of both roles for the ALPN identifier `protocol`.
@@ -81,16 +86,21 @@ pub(crate) fn tls_configs(
 
 /// Builds the QUIC configuration from the node's identity.
 pub(super) fn quic_configs(identity: &Identity, reset_key: &[u8; 32]) -> Result<QuicConfigs, TlsError> {
-    let (server, client) = tls_configs(identity, PROTOCOL_NAME)?;
+    let (mut server, client) = tls_configs(identity, PROTOCOL_NAME)?;
+    server.alpn_protocols.push(EXCHANGE_PROTOCOL.to_vec());
+    let mut exchange = client.clone();
+    exchange.alpn_protocols = vec![EXCHANGE_PROTOCOL.to_vec()];
     let transport = Arc::new(transport());
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
     server.transport_config(Arc::clone(&transport)).migration(true);
     let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
-    client.transport_config(transport);
+    client.transport_config(Arc::clone(&transport));
+    let mut exchange = ClientConfig::new(Arc::new(QuicClientConfig::try_from(exchange)?));
+    exchange.transport_config(transport);
     let mut endpoint = reset::endpoint(reset_key);
     // The port is shared with data whose first byte is below 0x40, so the fixed bit must stay set.
     endpoint.grease_quic_bit(false);
-    Ok(QuicConfigs { endpoint, server, client })
+    Ok(QuicConfigs { endpoint, server, client, exchange })
 }
 
 fn transport() -> TransportConfig {

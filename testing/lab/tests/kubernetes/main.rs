@@ -12,6 +12,7 @@ mod server;
 #[path = "../fixtures/tools.rs"]
 mod tools;
 
+mod credentials;
 mod exported_services;
 mod installed;
 mod pod_network;

@@ -89,7 +89,7 @@ fn an_unusual_api_server_port_is_exempt_from_node_encryption(host: &Host, api: &
 }
 
 /// Starts an API server with the Service range of k3s, and applies the manifest.
-fn install(host: &Host) -> ApiServer {
+pub(crate) fn install(host: &Host) -> ApiServer {
     let flags = [
         WITHOUT_ACCOUNTS,
         "--authorization-mode=RBAC",
@@ -104,7 +104,7 @@ fn install(host: &Host) -> ApiServer {
     api
 }
 
-fn config_map(name: &str, data: &Value) -> Value {
+pub(crate) fn config_map(name: &str, data: &Value) -> Value {
     json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name, "namespace": "kube-system" }, "data": data })
 }
 

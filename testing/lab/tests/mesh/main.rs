@@ -11,6 +11,7 @@ mod clusters;
 mod command_line;
 mod connectivity;
 mod control_api;
+mod credentials;
 mod events;
 mod fabric;
 mod faults;

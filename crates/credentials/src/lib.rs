@@ -1,0 +1,9 @@
+//! Join tokens, secret rotation and node revocation. `docs/design/credentials.md` has the design and the threat model.
+//!
+//! The logic is sans-I/O: time and random bytes are arguments. Only [`redeem`] runs a process.
+
+pub mod grant;
+pub mod ledger;
+pub mod message;
+pub mod redeem;
+pub mod token;

@@ -1,0 +1,59 @@
+//! Redeems a token by running `meshd redeem-token`, so that `meshctl` and `mesh-cluster` need no QUIC stack.
+//!
+//! The claim and the token go to its standard input, and the grant comes from its standard output. Neither appears in a process
+//! list.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use zeroize::Zeroizing;
+
+use crate::grant::Grant;
+use crate::ledger::Claim;
+use crate::token::Token;
+
+/// The only argument of `meshd` in this mode.
+pub const SUBCOMMAND: &str = "redeem-token";
+
+const DAEMON: &str = "meshd";
+
+/// Why a token was not redeemed.
+#[derive(Debug, thiserror::Error)]
+pub enum RedeemError {
+    /// `meshd` could not be run.
+    #[error("cannot run {}: {source}; install {DAEMON} next to this program or in PATH", path.display())]
+    Daemon {
+        /// The program.
+        path: PathBuf,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// The exchange failed.
+    #[error("cannot redeem the join token: {0}")]
+    Failed(String),
+}
+
+/// Exchanges a token for a grant. Blocks for up to about 20 s.
+///
+/// # Errors
+/// [`RedeemError`] names the cause.
+pub fn redeem(token: &Token, claim: Claim) -> Result<Grant, RedeemError> {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
+    let path = beside.unwrap_or_else(|| PathBuf::from(DAEMON));
+    let output = run(&path, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
+    let output = output.map_err(|source| RedeemError::Daemon { path, source })?;
+    if !output.status.success() {
+        return Err(RedeemError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+    }
+    Grant::parse(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
+}
+
+fn run(daemon: &Path, input: &[u8]) -> io::Result<std::process::Output> {
+    let mut command = Command::new(daemon);
+    let mut child =
+        command.arg(SUBCOMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    // If the program exits without reading, its own message is the useful one.
+    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input));
+    child.wait_with_output()
+}

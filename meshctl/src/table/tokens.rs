@@ -1,0 +1,20 @@
+//! `meshctl token list`.
+
+use meshwork_api::credentials::Tokens;
+
+use super::{Width, columns, peer};
+use crate::units::age;
+
+pub(crate) fn tokens(tokens: &Tokens, width: Width) -> String {
+    let rows = tokens.tokens.iter().map(|token| {
+        [
+            token.id.clone(),
+            peer(width, &token.issuer, &token.issuer_nickname),
+            age(token.expires_in_s as f64),
+            token.max_uses.map_or_else(|| token.uses.to_string(), |max_uses| format!("{}/{max_uses}", token.uses)),
+            token.cluster.clone().unwrap_or_default(),
+            if token.restricted { "cluster" } else { "mesh" }.to_owned(),
+        ]
+    });
+    columns(["ID", "ISSUER", "EXPIRES IN", "USES", "CLUSTER", "SECRET"], rows)
+}

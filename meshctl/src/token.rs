@@ -1,0 +1,64 @@
+//! `meshctl token`: creates, lists and revokes join tokens.
+
+use anyhow::bail;
+use clap::Subcommand;
+use meshwork_api::client::Client;
+use meshwork_api::credentials::{CreatedToken, TokenRequest, TokenRevocation, Tokens};
+use meshwork_api::model::{Done, Peers};
+use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
+
+use crate::cli::Global;
+use crate::help::examples;
+use crate::output::print;
+use crate::{invite, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Print a token with which hosts or clusters join this mesh
+    ///
+    /// The token contains no mesh secret. This node confirms each use, so it must stay in the mesh until then.
+    #[command(after_help = examples(&["token create > token", "token create --ttl 10m --uses 1 --cluster west"]))]
+    Create {
+        /// Lifetime, such as 10m or 7d; at most 365 days
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = meshwork_settings::seconds(1..=MAX_TTL_S))]
+        ttl: u32,
+        /// Number of hosts or clusters that may join [default: unlimited]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_USES)))]
+        uses: Option<u32>,
+        /// Cluster that joiners belong to; if it has its own secret, they get only that
+        #[arg(long, value_name = "NAME")]
+        cluster: Option<String>,
+        /// Address at which joiners reach the mesh, as HOST or HOST:PORT; repeatable [default: addresses of live peers]
+        #[arg(long, value_name = "HOST", value_delimiter = ',')]
+        address: Vec<String>,
+    },
+    /// List the valid tokens of the mesh
+    List,
+    /// Invalidate a token; nodes that have joined with it stay
+    Revoke {
+        /// ID from `meshctl token list`
+        id: String,
+    },
+}
+
+pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> anyhow::Result<()> {
+    match command {
+        TokenCommand::Create { ttl, uses, cluster, address } => {
+            let addresses = match address.is_empty() {
+                true => invite::addresses(&client.get::<Peers>("/v1/peers")?.peers),
+                false => address.clone(),
+            };
+            if addresses.is_empty() {
+                bail!("cannot create the token: no peer advertises a usable address; set --address");
+            }
+            let request = TokenRequest { ttl_s: *ttl, uses: *uses, cluster: cluster.clone(), addresses };
+            let created: CreatedToken = client.post("/v1/tokens", &request)?;
+            print(global.output, &created, |created, _| format!("{}\n", created.token))
+        }
+        TokenCommand::List => print(global.output, &client.get::<Tokens>("/v1/tokens")?, table::tokens),
+        TokenCommand::Revoke { id } => {
+            let done: Done = client.post("/v1/tokens/revoke", &TokenRevocation { id: id.clone() })?;
+            print(global.output, &done, |_, _| String::new())
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Join tokens and secrets: the I/O around [`meshwork_credentials`]. A client of the event loop.
+
+mod files;
+mod joiner;
+mod tokens;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use meshwork_api::credentials::SharedSecret;
+use meshwork_credentials::message::{Hello, MAX_HELLO};
+use meshwork_wire::frame;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+
+pub use self::joiner::redeem_token;
+pub(crate) use self::tokens::{RedeemToken, RevokeToken, TokenFailure, Tokens};
+use crate::node::{NodeGone, NodeHandle};
+use crate::peering::control::{Exchange, ExchangeEvent, LinkError};
+
+/// Exchanges in progress. Further ones are closed, and their clients retry.
+const MAX_EXCHANGES: usize = 32;
+
+/// Covers a request to a token's issuer.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// This node's tokens and secrets.
+pub(crate) struct Credentials {
+    node: NodeHandle,
+    tokens: Tokens,
+}
+
+impl Credentials {
+    /// Starts serving exchanges.
+    pub(crate) fn start(node: NodeHandle, tokens: Tokens, events: mpsc::Receiver<ExchangeEvent>) -> Arc<Self> {
+        let credentials = Arc::new(Self { node, tokens });
+        meshwork_supervisor::spawn("credential exchange server", Arc::clone(&credentials).serve(events));
+        credentials
+    }
+
+    pub(crate) const fn tokens(&self) -> &Tokens {
+        &self.tokens
+    }
+
+    /// The newest secrets, the primary first.
+    pub(crate) async fn secrets(&self) -> Result<Vec<SharedSecret>, NodeGone> {
+        let secrets = self.node.secrets().await?;
+        let shared = secrets.iter().map(|secret| SharedSecret {
+            cluster: secrets.limit(secret.key_id()).map(str::to_owned),
+            secret: secret.to_hex().to_string(),
+            replaces: Vec::new(),
+        });
+        Ok(shared.collect())
+    }
+
+    async fn serve(self: Arc<Self>, mut events: mpsc::Receiver<ExchangeEvent>) {
+        self.tokens.publish_saved().await;
+        let slots = Arc::new(Semaphore::new(MAX_EXCHANGES));
+        while let Some(event) = events.recv().await {
+            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
+            let credentials = Arc::clone(&self);
+            tokio::spawn(async move {
+                let result = timeout(EXCHANGE_TIMEOUT, credentials.handle(event)).await;
+                if let Err(error) = result.unwrap_or(Err(LinkError::Slow)) {
+                    tracing::debug!(%error, "a credential exchange failed");
+                }
+                drop(slot);
+            });
+        }
+    }
+
+    async fn handle(&self, event: ExchangeEvent) -> Result<(), LinkError> {
+        match event {
+            ExchangeEvent::Inbound(exchange, hello) => self.answer(*exchange, &hello).await,
+        }
+    }
+
+    async fn answer(&self, exchange: Exchange, hello: &[u8]) -> Result<(), LinkError> {
+        match frame::decode(hello, MAX_HELLO).map_err(|_| LinkError::Misbehaved("malformed credential request"))? {
+            Hello::Join { issuer, id, opening } => {
+                let secrets = self.secrets().await.map_err(|_| LinkError::Closed("shutting down"))?;
+                self.tokens.serve_join(exchange, secrets, (issuer, id), &opening).await
+            }
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Issues, lists, revokes and redeems join tokens.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use meshwork_api::credentials::{CreatedToken, SharedSecret, TokenInfo, TokenRequest};
+use meshwork_credentials::grant::{Grant, JoinSettings};
+use meshwork_credentials::ledger::{Claim, Ledger, LedgerError, MAX_TTL_S, MAX_USES, TokenRecord};
+use meshwork_credentials::message::{JoinReply, MAX_HELLO};
+use meshwork_credentials::token::{Token, TokenError, TokenId, derive_key};
+use meshwork_identity::admission::Acceptor;
+use meshwork_identity::{KeyId, Secret, Secrets};
+use meshwork_wire::{PeerId, frame};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use zeroize::Zeroizing;
+
+use super::files;
+use crate::config::Target;
+use crate::membership::tokens::ListedToken;
+use crate::node::{NodeGone, NodeHandle};
+use crate::peering::control::{Exchange, LinkError};
+use crate::rpc::{Access, Method, RpcError};
+
+/// In the state directory.
+const LEDGER_FILE: &str = "tokens";
+
+/// The most tokens with the most claims.
+const MAX_LEDGER_BYTES: usize = 16 << 20;
+
+const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Asks a token's issuer to count a use. No secret is involved.
+pub(crate) struct RedeemToken;
+
+impl Method for RedeemToken {
+    const NAME: &'static str = "token.redeem";
+    const ACCESS: Access = Access::Trusted;
+    type Request = (TokenId, Claim);
+    /// The error is the issuer's refusal.
+    type Response = Result<Redemption, String>;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Redemption {
+    settings: JoinSettings,
+    cluster_key_id: Option<KeyId>,
+}
+
+/// Asks a token's issuer to delete it.
+pub(crate) struct RevokeToken;
+
+impl Method for RevokeToken {
+    const NAME: &'static str = "token.revoke";
+    const ACCESS: Access = Access::Trusted;
+    type Request = TokenId;
+    type Response = ();
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenFailure {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("unknown token {0}; `meshctl token list` shows the valid ones")]
+    Unknown(TokenId),
+    #[error(transparent)]
+    Ledger(#[from] LedgerError),
+    #[error("cannot revoke the token, because only its issuer can ({0}); rotating the secret invalidates all tokens")]
+    Issuer(RpcError),
+    #[error(transparent)]
+    Storage(#[from] io::Error),
+    #[error(transparent)]
+    Gone(#[from] NodeGone),
+}
+
+impl From<TokenError> for TokenFailure {
+    fn from(error: TokenError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+/// In all methods, `secrets` are this node's newest secrets, the primary first.
+pub(crate) struct Tokens {
+    node: NodeHandle,
+    me: PeerId,
+    /// The ledger is read for every change, so that a takeover cannot lose a use.
+    ledger: Mutex<PathBuf>,
+}
+
+impl Tokens {
+    pub(crate) fn new(node: NodeHandle, me: PeerId, state_dir: &Path) -> Self {
+        Self { node, me, ledger: Mutex::new(state_dir.join(LEDGER_FILE)) }
+    }
+
+    pub(super) async fn publish_saved(&self) {
+        if let Err(error) = self.change(|_| Ok(())).await {
+            tracing::warn!(%error, "failed to load the join tokens");
+        }
+    }
+
+    pub(crate) async fn create(
+        &self,
+        secrets: &[SharedSecret],
+        request: TokenRequest,
+    ) -> Result<CreatedToken, TokenFailure> {
+        validate(&request).map_err(TokenFailure::Invalid)?;
+        let TokenRequest { ttl_s, uses, cluster, addresses } = request;
+        self.node.join_settings(cluster.clone()).await?.map_err(TokenFailure::Invalid)?;
+        let (secret, id) = (primary(secrets), TokenId(crate::random::number().to_be_bytes()));
+        let token = Token::new(&secret, self.me, id, addresses)?;
+        let cluster_key_id =
+            secrets.iter().find(|shared| cluster.is_some() && shared.cluster == cluster).and_then(key_id);
+        // Rounded up, so that the token lasts at least as long as requested.
+        let expires_s = unix_time() + u64::from(ttl_s) + 1;
+        let record =
+            TokenRecord { key_id: secret.key_id(), expires_s, max_uses: uses, uses: 0, cluster, cluster_key_id };
+        self.change(|ledger| ledger.issue(unix_time(), id, record.clone())).await?;
+        tracing::info!(%id, ttl_s, ?uses, "created a join token");
+        let nickname = self.node.nicknames(vec![self.me]).await?.concat();
+        let issuer = meshwork_api::model::PeerName { id: self.me, nickname };
+        Ok(CreatedToken { token: token.to_text().to_string(), info: describe((issuer, id, record)) })
+    }
+
+    pub(crate) async fn list(&self, secrets: &[SharedSecret]) -> Result<Vec<TokenInfo>, NodeGone> {
+        let (primary, now_s) = (primary(secrets).key_id(), unix_time());
+        let is_current = |wanted: &KeyId| secrets.iter().any(|shared| key_id(shared) == Some(*wanted));
+        let mut tokens = self.node.tokens().await?;
+        tokens.retain(|(_, _, record)| {
+            record.key_id == primary && record.cluster_key_id.iter().all(is_current) && now_s < record.expires_s
+        });
+        tokens.sort_by_key(|(_, id, record)| (record.expires_s, *id));
+        Ok(tokens.into_iter().map(describe).collect())
+    }
+
+    /// Revokes a token of any issuer.
+    pub(crate) async fn revoke(&self, id: &str) -> Result<(), TokenFailure> {
+        let id: TokenId = id.parse()?;
+        match self.revoke_own(id).await {
+            Err(TokenFailure::Ledger(LedgerError::Unknown)) => {}
+            result => return result,
+        }
+        let tokens = self.node.tokens().await?;
+        let issuers: Vec<PeerId> = tokens.iter().filter(|token| token.1 == id).map(|token| token.0.id).collect();
+        for issuer in &issuers {
+            self.node.call::<RevokeToken>(*issuer, id, ISSUER_TIMEOUT).await.map_err(TokenFailure::Issuer)?;
+        }
+        if issuers.is_empty() { Err(TokenFailure::Unknown(id)) } else { Ok(()) }
+    }
+
+    pub(crate) async fn revoke_own(&self, id: TokenId) -> Result<(), TokenFailure> {
+        self.change(|ledger| ledger.revoke(id)).await?;
+        tracing::info!(%id, "revoked a join token");
+        Ok(())
+    }
+
+    /// The issuer's side of [`RedeemToken`].
+    pub(crate) async fn count_use(
+        &self,
+        secrets: &[SharedSecret],
+        (id, claim): (TokenId, Claim),
+    ) -> Result<Result<Redemption, String>, TokenFailure> {
+        let key_id = primary(secrets).key_id();
+        let record = match self.change(|ledger| ledger.redeem(unix_time(), key_id, id, claim)).await {
+            Err(TokenFailure::Ledger(refusal)) => return Ok(Err(refusal.to_string())),
+            record => record?,
+        };
+        tracing::info!(%id, uses = record.uses, "a join token was used");
+        let settings = self.node.join_settings(record.cluster).await?;
+        Ok(settings.map(|settings| Redemption { settings, cluster_key_id: record.cluster_key_id }))
+    }
+
+    /// Authenticates a joiner by its token's key, and answers it.
+    pub(super) async fn serve_join(
+        &self,
+        mut exchange: Exchange,
+        secrets: Vec<SharedSecret>,
+        (issuer, id): (PeerId, TokenId),
+        opening: &[u8],
+    ) -> Result<(), LinkError> {
+        let key = Secret::generate(*derive_key(&primary(&secrets), issuer, id));
+        let key = Secrets::new(vec![key]).expect("one secret is a valid list");
+        match Acceptor::new(&key, exchange.channel()).and_then(|acceptor| acceptor.receive(opening)) {
+            Ok((answer, _)) => exchange.send(&answer).await?,
+            Err(refused) => {
+                exchange.refuse(&refused);
+                return Err(refused.into());
+            }
+        }
+        let claim = frame::decode(&exchange.receive(MAX_HELLO).await?, MAX_HELLO);
+        let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
+        let reply = match self.node.call::<RedeemToken>(issuer, (id, claim), ISSUER_TIMEOUT).await {
+            Ok(Ok(redemption)) => grant(secrets, redemption),
+            Ok(Err(refusal)) => JoinReply::Refused(refusal),
+            Err(error) => JoinReply::Failed(format!("the token's issuer must confirm each use: {error}")),
+        };
+        exchange.finish(&Zeroizing::new(frame::encode(&reply))).await
+    }
+
+    /// Applies a change to the ledger, saves it and publishes the result.
+    async fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> Result<T, LedgerError>) -> Result<T, TokenFailure> {
+        let guard = self.ledger.lock().await;
+        let path = guard.clone();
+        let before = tokio::task::spawn_blocking(move || load(&path)).await.map_err(io::Error::other)??;
+        let mut ledger = before.clone();
+        let result = change(&mut ledger)?;
+        if ledger != before {
+            files::replace(guard.clone(), Zeroizing::new(frame::encode(&ledger))).await?;
+        }
+        self.node.publish_tokens(ledger.records()).await?;
+        Ok(result)
+    }
+}
+
+fn load(path: &Path) -> io::Result<Ledger> {
+    let Some(content) = files::read(path, MAX_LEDGER_BYTES)? else { return Ok(Ledger::default()) };
+    frame::decode(&content, MAX_LEDGER_BYTES).map_err(|error| {
+        io::Error::other(format!(
+            "cannot read {}: {error}; delete it, which revokes this node's tokens",
+            path.display()
+        ))
+    })
+}
+
+fn validate(request: &TokenRequest) -> Result<(), String> {
+    let is_name =
+        |name: &String| (1..=253).contains(&name.len()) && !name.chars().any(|c| c.is_control() || c.is_whitespace());
+    if !(1..=MAX_TTL_S).contains(&request.ttl_s) {
+        Err("invalid token lifetime; use 1 second to 365 days".to_owned())
+    } else if request.uses.is_some_and(|uses| !(1..=MAX_USES).contains(&uses)) {
+        Err(format!("invalid number of uses; use 1 to {MAX_USES}"))
+    } else if !request.cluster.iter().all(is_name) {
+        Err("invalid cluster name; use 1 to 253 bytes without whitespace".to_owned())
+    } else {
+        request.addresses.iter().try_for_each(|address| Target::parse(address).map(drop))
+    }
+}
+
+fn grant(secrets: Vec<SharedSecret>, Redemption { settings, cluster_key_id }: Redemption) -> JoinReply {
+    let is_restricted = cluster_key_id.is_some();
+    let is_granted =
+        |shared: &&SharedSecret| !is_restricted || shared.cluster.is_some() && key_id(shared) == cluster_key_id;
+    let Some(secret) = secrets.iter().find(is_granted) else {
+        let reason = "the secret of the token's cluster was rotated or is missing here; create another token";
+        return JoinReply::Failed(reason.to_owned());
+    };
+    let secret = SharedSecret { cluster: None, ..secret.clone() };
+    let cluster_secrets = secrets.into_iter().filter(|shared| !is_restricted && shared.cluster.is_some()).collect();
+    JoinReply::Granted(serde_json::to_vec(&Grant { secret, cluster_secrets, settings }).expect("a grant is valid JSON"))
+}
+
+fn describe((issuer, id, record): ListedToken) -> TokenInfo {
+    TokenInfo {
+        id: id.to_string(),
+        issuer: issuer.id,
+        issuer_nickname: issuer.nickname,
+        expires_in_s: record.expires_s.saturating_sub(unix_time() + 1),
+        uses: record.uses,
+        max_uses: record.max_uses,
+        cluster: record.cluster,
+        restricted: record.cluster_key_id.is_some(),
+    }
+}
+
+fn primary(secrets: &[SharedSecret]) -> Secret {
+    secrets.first().and_then(|shared| Secret::parse_hex(&shared.secret).ok()).expect("a node has a primary secret")
+}
+
+fn key_id(shared: &SharedSecret) -> Option<KeyId> {
+    Secret::parse_hex(&shared.secret).ok().map(|secret| secret.key_id())
+}
+
+fn unix_time() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
+}

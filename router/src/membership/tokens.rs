@@ -1,0 +1,67 @@
+//! Lists join tokens in gossip, and derives the settings of the nodes that use them.
+
+use std::time::Instant;
+
+use ipnet::IpNet;
+use meshwork_api::model::PeerName;
+use meshwork_credentials::grant::JoinSettings;
+use meshwork_credentials::ledger::{IssuedTokens, TokenRecord};
+use meshwork_credentials::token::TokenId;
+
+use super::{Mesh, OwnedStore, StoreWriter};
+
+pub(crate) struct TokenPublisher;
+
+impl OwnedStore for IssuedTokens {
+    type Writer = TokenPublisher;
+}
+
+/// A token and its issuer.
+pub(crate) type ListedToken = (PeerName, TokenId, TokenRecord);
+
+/// Replaces this node's entries.
+pub(crate) fn publish(now: Instant, mesh: &mut StoreWriter<'_, TokenPublisher>, tokens: &[(TokenId, TokenRecord)]) {
+    let published: Vec<TokenId> = mesh.gossip().own::<IssuedTokens>().map(|(id, _)| id).collect();
+    for id in published.iter().filter(|id| tokens.iter().all(|(kept, _)| kept != *id)) {
+        mesh.remove::<IssuedTokens>(now, id);
+    }
+    for (id, record) in tokens {
+        if let Err(error) = mesh.put::<IssuedTokens>(now, id, record) {
+            tracing::warn!(%error, %id, "failed to publish a join token; it is valid, but missing from the list");
+        }
+    }
+}
+
+/// The tokens of this node and of the peers that have its secret.
+pub(crate) fn list(mesh: &Mesh) -> Vec<ListedToken> {
+    let peers = mesh.active().map(|member| member.id).filter(|peer| mesh.trust().has_mesh_secret(*peer));
+    let others = peers.flat_map(|peer| mesh.gossip().entries_of::<IssuedTokens>(peer).map(move |entry| (peer, entry)));
+    let own = mesh.gossip().own::<IssuedTokens>().map(|entry| (mesh.me(), entry));
+    own.chain(others).map(|(issuer, (id, record))| (mesh.peer_name(issuer), id, record)).collect()
+}
+
+/// The settings of a node that joins `cluster`.
+pub(crate) fn join_settings(mesh: &Mesh, cluster: Option<String>) -> Result<JoinSettings, String> {
+    if let Some(name) = cluster.as_ref().filter(|name| mesh.trust().is_revoked(name)) {
+        return Err(format!(
+            "cluster {name} was removed from the mesh; readmit it with `meshctl cluster admit {name}`"
+        ));
+    }
+    let config = mesh.config();
+    // Only ranges that the operator has accepted on this node are passed on.
+    let members = mesh.records().values().filter(|record| Some(&record.cluster) == cluster.as_ref());
+    let mut ranges = members.map(|record| record.ranges.of_each_family());
+    let is_accepted =
+        |range: &IpNet| config.other_ranges.iter().chain(&mesh.pod_ranges()).any(|known| known.contains(range));
+    let ranges = ranges.find(|ranges| ranges.iter().all(is_accepted));
+    let settings = JoinSettings {
+        host_cluster: config.cluster_uid.is_empty().then(|| config.cluster.clone()),
+        cluster: cluster.clone(),
+        peers: Vec::new(),
+        ranges: mesh.pod_ranges().to_vec(),
+        other_ranges: config.other_ranges.clone(),
+        pools: config.pools.iter().map(|(name, prefix)| format!("{name}={prefix}")).collect(),
+        dns_domain: config.dns.as_ref().map(|dns| dns.domain.to_string()),
+    };
+    Ok(settings.with_ranges(ranges.as_ref().map_or(&[], |ranges| &ranges[..])))
+}

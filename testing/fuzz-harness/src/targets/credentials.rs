@@ -1,0 +1,67 @@
+//! Join tokens, and the messages and files of credential exchanges.
+
+use meshwork_api::credentials::SharedSecret;
+use meshwork_credentials::grant::{Grant, JoinSettings, MAX_GRANT_BYTES};
+use meshwork_credentials::ledger::{Ledger, TokenRecord};
+use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
+use meshwork_credentials::token::{Token, TokenId};
+use meshwork_identity::Secret;
+use meshwork_wire::{PeerId, frame};
+
+const ID: TokenId = TokenId([3; 8]);
+const ISSUER: PeerId = PeerId([2; 16]);
+
+pub(super) fn run(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(token) = Token::parse(&text) {
+        assert_eq!(Token::parse(&token.to_text()), Ok(token));
+    }
+    if let Ok(id) = text.parse::<TokenId>() {
+        assert_eq!(id.to_string(), text.to_ascii_lowercase());
+    }
+    if let Ok(hello) = frame::decode::<Hello>(bytes, MAX_HELLO) {
+        assert_eq!(frame::decode(&frame::encode(&hello), MAX_HELLO), Ok(hello));
+    }
+    let granted = match frame::decode(bytes, MAX_GRANT_BYTES) {
+        Ok(JoinReply::Granted(json)) => Grant::parse(&json),
+        _ => Grant::parse(bytes),
+    };
+    if let Ok(Grant { secret, settings, .. }) = granted {
+        assert!(Secret::parse_hex(&secret.secret).is_ok());
+        let own = settings.other_ranges.clone();
+        assert!(settings.with_ranges(&own).other_ranges.iter().all(|range| !own.contains(range)));
+    }
+    let _ = frame::decode::<TokenRecord>(bytes, bytes.len());
+    if let Ok(mut ledger) = frame::decode::<Ledger>(bytes, bytes.len()) {
+        let _ = ledger.redeem(0, [1; 4], ID, [9; 16]);
+    }
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let secret = Secret::generate([1; 32]);
+    let token = Token::new(&secret, ISSUER, ID, vec!["192.0.2.1".into(), "[2001:db8::1]:7000".into()]);
+    let record =
+        TokenRecord { key_id: [1; 4], expires_s: 9, max_uses: Some(1), uses: 0, cluster: None, cluster_key_id: None };
+    let mut ledger = Ledger::default();
+    ledger.issue(0, ID, record.clone()).expect("an empty ledger");
+    let ranges = |text: &str| vec![text.parse().expect("a prefix")];
+    let grant = Grant {
+        secret: SharedSecret { cluster: None, secret: secret.to_hex().to_string(), replaces: vec![[4; 4]] },
+        cluster_secrets: Vec::new(),
+        settings: JoinSettings {
+            ranges: ranges("10.32.0.0/12"),
+            other_ranges: ranges("10.64.0.0/12"),
+            ..JoinSettings::default()
+        },
+    };
+    let grant = serde_json::to_vec(&grant).expect("valid JSON");
+    vec![
+        token.expect("valid addresses").to_text().as_bytes().to_vec(),
+        ID.to_string().into_bytes(),
+        frame::encode(&Hello::Join { issuer: ISSUER, id: ID, opening: vec![1; 39] }),
+        frame::encode(&JoinReply::Granted(grant.clone())),
+        grant,
+        frame::encode(&record),
+        frame::encode(&ledger),
+    ]
+}

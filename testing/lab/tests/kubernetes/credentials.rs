@@ -1,0 +1,85 @@
+//! A cluster joins with a token from the Helm chart, against a real API server and under the role that we ship.
+
+use std::{fs, thread};
+
+use data_encoding::BASE64;
+use meshwork_api::credentials::Tokens;
+use meshwork_lab::{Binaries, Host, Lab};
+use serde_json::json;
+
+use crate::pod_network::{config_map, install};
+use crate::policy_input::kubectl;
+use crate::server::ApiServer;
+use crate::tools;
+
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
+
+#[test]
+fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
+    let lab = Lab::build("k8stoken").unwrap().hosts(2).environment(1, "MESHD_OTHER_RANGE", "10.64.0.0/12");
+    let lab = lab.without_daemons().unwrap();
+    let (member, node) = (lab.host(1), lab.host(2));
+    member.start().unwrap();
+    let api = install(node);
+    api.apply(&json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "h2" } })).unwrap();
+    member.meshctl(&["status", "--wait"]).unwrap();
+
+    let token = member.meshctl(&["token", "create", "--uses", "1", "--cluster", "west"]).unwrap();
+    install_chart_secret(node, &api, &token);
+    thread::scope(|scope| {
+        for state in ["first", "second"] {
+            scope.spawn(move || prepare(node, state));
+        }
+    });
+    let [issued] = &member.get::<Tokens>("/v1/tokens").unwrap().tokens[..] else { panic!("one token") };
+    assert_eq!(issued.uses, 1, "the cluster is one use");
+    assert_eq!(stored_secret(node, &api), secret_of(member));
+
+    member.meshctl(&["token", "revoke", &issued.id]).unwrap();
+    let settings = prepare(node, "late");
+    let peer = format!(r#"peer = ["{}""#, member.underlay()[0]);
+    for line in [r#"cluster = "west""#, r#"other-range = ["10.64.0.0/12"]"#, r#"ipam-init = "join""#, &peer] {
+        assert!(settings.contains(line), "a later node needs no token: {line} in {settings}");
+    }
+
+    api.apply(&config_map("meshwork", &json!({ "MESHD_IPAM_RANGE": "10.64.0.0/12" }))).unwrap();
+    let settings = prepare(node, "separate");
+    assert!(settings.contains(r#"other-range = ["10.32.0.0/12"]"#) && !settings.contains("ipam-init"), "{settings}");
+    api.delete(&config_map("meshwork", &json!({})));
+}
+
+/// Applies the Secret as the chart renders it.
+fn install_chart_secret(host: &Host, api: &ApiServer, token: &str) {
+    let [file, manifest] = ["token", "settings.yaml"].map(|name| host.directory().join(name).display().to_string());
+    fs::write(&file, token).unwrap();
+    let (helm, value) =
+        (tools::bin("kubernetes").join("helm").display().to_string(), format!("--set-file=join={file}"));
+    let template = [&helm, "template", "meshwork", CHART, "--namespace=kube-system", "--kube-version=1.34", &value];
+    fs::write(&manifest, host.exec(template.into_iter().chain(["--show-only=templates/settings.yaml"])).unwrap())
+        .unwrap();
+    let output = kubectl(host, api, &["apply", "--validate=false", "-f", &manifest]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn stored_secret(host: &Host, api: &ApiServer) -> String {
+    let output = kubectl(host, api, &["-n", "kube-system", "get", "secret", "meshwork", "-o=jsonpath={.data.secret}"]);
+    String::from_utf8(BASE64.decode(&output.stdout).unwrap()).unwrap()
+}
+
+fn secret_of(host: &Host) -> String {
+    fs::read_to_string(host.secret()).unwrap().trim().to_owned()
+}
+
+fn mesh_cluster(host: &Host, arguments: &[&str]) -> Vec<String> {
+    let program = Binaries::find().unwrap().mesh_cluster.display().to_string();
+    let kubeconfig = format!("--kubeconfig={}/node.config", host.directory().display());
+    [program, kubeconfig].into_iter().chain(arguments.iter().chain(&["--node=h2"]).map(ToString::to_string)).collect()
+}
+
+/// Runs the init container with this state directory, and returns the daemon's settings.
+fn prepare(host: &Host, state: &str) -> String {
+    let state = host.directory().join(state).display().to_string();
+    let paths = ["--plugins", &state, "--state-dir", &state, "--settings", &format!("{state}/node.toml")];
+    host.exec(mesh_cluster(host, &[&["prepare", "--plugin=/dev/null"], &paths[..]].concat())).unwrap();
+    fs::read_to_string(format!("{state}/node.toml")).unwrap()
+}

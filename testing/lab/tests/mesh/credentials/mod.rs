@@ -1,0 +1,3 @@
+//! Join tokens, secret rotation and node revocation.
+
+mod tokens;
