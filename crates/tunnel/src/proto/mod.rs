@@ -223,6 +223,8 @@ impl Machine {
 
     /// Replaces the secrets. Sessions under a withdrawn secret close, and active ones are re-established.
     pub(crate) fn set_secrets(&mut self, secrets: &Secrets, now: Instant) {
+        let former_primary = self.secrets.first().map(|secret| secret.key_id);
+        let demoted = former_primary.filter(|key_id| *key_id != secrets.first().key_id());
         self.secrets = SecretKeys::of(secrets);
         self.changed = true;
         let accepted: Vec<_> = self.secrets.iter().map(|secret| secret.key_id).collect();
@@ -232,6 +234,10 @@ impl Machine {
             let in_use = state.current.is_some();
             let closed = state.withdraw(|key_id| !accepted.contains(&key_id), now);
             let goes_on = state.current.is_some() || !in_use;
+            // Replace the session while it still works, so that no packet has to wait when its secret is withdrawn.
+            if state.current.as_ref().is_some_and(|session| Some(session.key_id) == demoted) {
+                self.attempt(id, now);
+            }
             self.reschedule(id);
             if closed.is_empty() && goes_on {
                 continue;
