@@ -110,6 +110,10 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Services => show(global, &client, table::services),
         Command::Service { command } => service::run(global, &client, command),
         Command::Secret { command: SecretCommand::Generate { file } } => done(secret::generate(file.as_deref())),
+        Command::Secret { command: SecretCommand::Rotate(arguments) } => {
+            crate::rotation::rotate(global, &client, arguments)
+        }
+        Command::Secret { command: SecretCommand::Status } => crate::rotation::status(global, &client, global.wait),
         Command::Version => version(global, &client),
         Command::Completion { shell } => {
             let mut script = Vec::new();

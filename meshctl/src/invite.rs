@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use meshwork_api::client::Client;
-use meshwork_api::model::{DEFAULT_PORT, Peer, PeerState, Peers, StatusReport};
+use meshwork_api::model::{DEFAULT_PORT, Done, Peer, PeerState, Peers, StatusReport};
+use meshwork_api::rotation::ExportedSecrets;
 use meshwork_identity::{Invitation, MAX_MEMBERS, Secret};
 
 use crate::output::text_to_stdout;
@@ -37,6 +38,11 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
         Secret::parse_hex(&secret).with_context(|| format!("{} does not contain a valid secret", file.display()))?;
     let report: StatusReport = client.get("/v1/status")?;
     let listeners = report.tcp_fallback.map(|fallback| fallback.listeners).unwrap_or_default();
+    // The file may be read-only and older than a rotation. Daemons of earlier releases lack the route.
+    let exported = client.post::<_, ExportedSecrets>("/v1/secret/export", &Done {}).ok();
+    let newest =
+        exported.and_then(|exported| Secret::parse_hex(&exported.successor(None, secret.key_id())?.secret).ok());
+    let secret = newest.unwrap_or(secret);
     let members = match arguments.address.is_empty() {
         true => with_tcp_listeners(addresses(&client.get::<Peers>("/v1/peers")?.peers), listeners),
         false => arguments.address.clone(),

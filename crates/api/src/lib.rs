@@ -20,6 +20,7 @@ pub mod netcheck;
 #[cfg(test)]
 mod openapi;
 pub mod policy;
+pub mod rotation;
 pub mod service;
 #[cfg(feature = "listen")]
 pub mod socket;

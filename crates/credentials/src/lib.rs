@@ -3,7 +3,10 @@
 //! The logic is sans-I/O: time and random bytes are arguments. Only [`redeem`] runs a process.
 
 pub mod grant;
+pub mod keychain;
+pub mod keyring;
 pub mod ledger;
 pub mod message;
 pub mod redeem;
+pub mod status;
 pub mod token;

@@ -1,6 +1,8 @@
 //! The frames of a credential exchange, a short QUIC connection with one stream.
 //!
 //! A join: [`Hello::Join`], the admission answer, a [`crate::ledger::Claim`], and a [`JoinReply`].
+//!
+//! A synchronisation: [`Hello::Sync`], the acceptor's [`crate::keyring::Keyring`]s, and the dialler's.
 
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,8 @@ pub enum Hello {
         /// The admission proof of the token's key.
         opening: Vec<u8>,
     },
+    /// Exchange keyrings. The TLS identities are the credentials.
+    Sync,
 }
 
 /// The last frame of a join.

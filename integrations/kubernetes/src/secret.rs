@@ -1,5 +1,5 @@
-//! The cluster's mesh secret, set by the first node to write it. Rotation works as on plain hosts: accept the new secret
-//! everywhere, make it primary, then remove the old one.
+//! The cluster's mesh secret, set by the first node to write it. The sidecar updates it after `meshctl secret rotate`.
+//! A manual rotation accepts the new secret everywhere, makes it primary, then removes the old one.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,8 +10,9 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use meshwork_api::credentials::SharedSecret;
 use meshwork_credentials::grant::JoinSettings;
+use meshwork_credentials::keychain::{KEYRINGS_FILE, saved_descends_from};
 use meshwork_credentials::token::Token;
-use meshwork_identity::{Invitation, Secret, SecretError};
+use meshwork_identity::{Invitation, KeyId, Secret, SecretError};
 
 use crate::error::{ClusterError, has_code};
 use crate::token;
@@ -23,7 +24,10 @@ pub(crate) const SECRET: &str = "meshwork";
 pub(crate) const USED: &str = "secret";
 
 /// Key of the additional secret accepted during a rotation.
-const ACCEPTED: &str = "accepted";
+pub(crate) const ACCEPTED: &str = "accepted";
+
+/// Key of the ids of the secrets that rotations have replaced, as JSON.
+pub(crate) const REPLACED: &str = "replaced-key-ids";
 
 /// Key of the token or invitation for an existing mesh. The manifest can set it.
 pub(crate) const JOIN: &str = "join";
@@ -65,6 +69,9 @@ pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> 
         match read(&found).map_err(ClusterError::Secret)? {
             Some(secrets) => {
                 let (granted, of_other_clusters) = (token::settings(&found)?, token::cluster_secrets(&found)?);
+                let replaced: Vec<KeyId> = token::json_value(&found, REPLACED)?.unwrap_or_default();
+                // After a rotation, either this node or the Secret may lag.
+                let own = own.filter(|own| !replaced.contains(&own.key_id()) && !has_rotated(file, &secrets.used));
                 return agree(Secrets { invitation, granted, of_other_clusters, ..secrets }, own.as_ref(), file);
             }
             None if invitation.is_none() && std::mem::take(&mut waits) => {
@@ -93,6 +100,11 @@ pub(crate) async fn replace(secrets: &Api<SecretObject>, object: &SecretObject) 
         Err(error) if has_code(&error, 409) => Ok(false),
         Err(error) => Err(ClusterError::request("update Secret meshwork")(error)),
     }
+}
+
+/// Whether the daemon that uses the secret in `file` knows `secret` from a rotation.
+fn has_rotated(file: &Path, secret: &Secret) -> bool {
+    std::fs::read(file.with_file_name(KEYRINGS_FILE)).is_ok_and(|saved| saved_descends_from(&saved, secret))
 }
 
 /// Requires the node's current secret to be listed. If it switched alone, all peers would reject it.

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::error::ClusterError;
-use crate::secret::{JOIN, USED};
+use crate::secret::{JOIN, REPLACED, USED};
 
 /// Key of the random value with which all nodes redeem the token, so that the cluster counts as one use.
 const CLAIM: &str = "join-claim";
@@ -69,6 +69,7 @@ pub(crate) async fn advance(object: &SecretObject, own: Option<&Secret>) -> Resu
         let reason = "this cluster already belongs to another mesh; remove the token, or uninstall Meshwork first";
         return Err(ClusterError::Token(reason.to_owned()));
     }
+    set(&mut next, REPLACED, json!(secret.replaces).to_string());
     set(&mut next, USED, secret.secret);
     set(&mut next, CLUSTER_SECRETS, json!(cluster_secrets).to_string());
     set(&mut next, SETTINGS, json!(settings).to_string());

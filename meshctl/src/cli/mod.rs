@@ -282,7 +282,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: ServiceCommand,
     },
-    /// Generate a mesh secret
+    /// Generate or rotate the mesh secret
     Secret {
         #[command(subcommand)]
         command: SecretCommand,
@@ -539,6 +539,13 @@ pub(crate) struct ExportArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretCommand {
+    /// Replace the secret on all nodes, without packet loss
+    ///
+    /// Invalidates all tokens and invitations. Waits until the live nodes are done; offline nodes catch up when they
+    /// return.
+    Rotate(crate::rotation::RotateArguments),
+    /// Show the progress of a rotation, and the revoked peers
+    Status,
     /// Generate a secret of 64 hex digits, without a daemon
     #[command(after_help = examples(&["secret generate --file secret"]))]
     Generate {

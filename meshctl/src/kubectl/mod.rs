@@ -95,7 +95,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Flows(arguments), _) => flows::run(&invocation, arguments),
         // Any node can manage the mesh's credentials.
-        (cli::Command::Token(_), None) => run_on_one(&invocation),
+        (cli::Command::Token(_) | cli::Command::Secret { .. }, None) => run_on_one(&invocation),
         // One node directs the test on all others.
         (cli::Command::Connectivity { .. }, None) => run_on_one(&invocation),
         // Any node can create the invitation or run the trace.
@@ -139,7 +139,7 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("connectivity" | "flows" | "report" | "token" | "trace" | "ui") => Ok(invocation),
+            Some("connectivity" | "flows" | "report" | "secret" | "token" | "trace" | "ui") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }

@@ -18,6 +18,7 @@ mod ping;
 mod pods;
 mod policy;
 mod remote;
+mod rotation;
 mod routes;
 mod services;
 mod slots;

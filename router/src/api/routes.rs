@@ -21,8 +21,8 @@ use tokio::sync::watch;
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use super::{
-    Services, connectivity, dns, flows, leases, netcheck, ping, pods, policy, remote, services, streams, takeover,
-    tokens,
+    Services, connectivity, dns, flows, leases, netcheck, ping, pods, policy, remote, rotation, services, streams,
+    takeover, tokens,
 };
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
@@ -67,6 +67,9 @@ fn router(context: Context) -> Router {
         .route("/v1/clusters/admit", post(admit))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))
         .route("/v1/tokens/revoke", post(tokens::revoke))
+        .route("/v1/secret", get(rotation::status))
+        .route("/v1/secret/rotate", post(rotation::rotate))
+        .route("/v1/secret/export", post(rotation::export))
         .route("/v1/links", get(links))
         .route("/v1/paths", get(paths))
         .route("/v1/ping", post(ping::ping))

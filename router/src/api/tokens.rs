@@ -13,12 +13,12 @@ use crate::rpc::{Call, Outcome, Refusal};
 
 pub(super) async fn create(State(context): State<Context>, Body(request): Body<TokenRequest>) -> Reply<CreatedToken> {
     let credentials = context.credentials()?;
-    Ok(Json(credentials.tokens().create(&credentials.secrets().await?, request).await?))
+    Ok(Json(credentials.tokens().create(&credentials.secrets().await, request).await?))
 }
 
 pub(super) async fn list(State(context): State<Context>) -> Reply<Tokens> {
     let credentials = context.credentials()?;
-    Ok(Json(Tokens { api: API_VERSION, tokens: credentials.tokens().list(&credentials.secrets().await?).await? }))
+    Ok(Json(Tokens { api: API_VERSION, tokens: credentials.tokens().list(&credentials.secrets().await).await? }))
 }
 
 pub(super) async fn revoke(State(context): State<Context>, Body(request): Body<TokenRevocation>) -> Reply<Done> {
@@ -29,7 +29,7 @@ pub(super) async fn revoke(State(context): State<Context>, Body(request): Body<T
 pub(super) async fn serve_redeem(context: Context, call: Call) -> Outcome {
     let credentials = context.credentials().map_err(|_| Refusal::UnknownMethod)?;
     call.serve::<RedeemToken, _>(|_, request| async move {
-        let secrets = credentials.secrets().await.map_err(|error| error.to_string())?;
+        let secrets = credentials.secrets().await;
         credentials.tokens().count_use(&secrets, request).await.map_err(|error| error.to_string())
     })
     .await

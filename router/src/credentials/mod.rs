@@ -2,6 +2,8 @@
 
 mod files;
 mod joiner;
+mod rotation;
+mod secret_files;
 mod tokens;
 
 use std::sync::Arc;
@@ -14,8 +16,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 pub use self::joiner::redeem_token;
+pub(crate) use self::rotation::{RotationError, Rotator, load_keychain};
 pub(crate) use self::tokens::{RedeemToken, RevokeToken, TokenFailure, Tokens};
-use crate::node::{NodeGone, NodeHandle};
 use crate::peering::control::{Exchange, ExchangeEvent, LinkError};
 
 /// Exchanges in progress. Further ones are closed, and their clients retry.
@@ -26,16 +28,24 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// This node's tokens and secrets.
 pub(crate) struct Credentials {
-    node: NodeHandle,
+    rotator: Arc<Rotator>,
     tokens: Tokens,
 }
 
 impl Credentials {
-    /// Starts serving exchanges.
-    pub(crate) fn start(node: NodeHandle, tokens: Tokens, events: mpsc::Receiver<ExchangeEvent>) -> Arc<Self> {
-        let credentials = Arc::new(Self { node, tokens });
+    /// Starts serving exchanges and following rotations.
+    pub(crate) fn start(rotator: Rotator, tokens: Tokens, events: mpsc::Receiver<ExchangeEvent>) -> Arc<Self> {
+        let credentials = Arc::new(Self { rotator: Arc::new(rotator), tokens });
+        let rotator = credentials.rotator();
+        meshwork_supervisor::spawn("secret rotation", async move {
+            let _ = rotator.run().await;
+        });
         meshwork_supervisor::spawn("credential exchange server", Arc::clone(&credentials).serve(events));
         credentials
+    }
+
+    pub(crate) fn rotator(&self) -> Arc<Rotator> {
+        Arc::clone(&self.rotator)
     }
 
     pub(crate) const fn tokens(&self) -> &Tokens {
@@ -43,14 +53,8 @@ impl Credentials {
     }
 
     /// The newest secrets, the primary first.
-    pub(crate) async fn secrets(&self) -> Result<Vec<SharedSecret>, NodeGone> {
-        let secrets = self.node.secrets().await?;
-        let shared = secrets.iter().map(|secret| SharedSecret {
-            cluster: secrets.limit(secret.key_id()).map(str::to_owned),
-            secret: secret.to_hex().to_string(),
-            replaces: Vec::new(),
-        });
-        Ok(shared.collect())
+    pub(crate) async fn secrets(&self) -> Vec<SharedSecret> {
+        self.rotator.newest().await
     }
 
     async fn serve(self: Arc<Self>, mut events: mpsc::Receiver<ExchangeEvent>) {
@@ -72,15 +76,16 @@ impl Credentials {
     async fn handle(&self, event: ExchangeEvent) -> Result<(), LinkError> {
         match event {
             ExchangeEvent::Inbound(exchange, hello) => self.answer(*exchange, &hello).await,
+            ExchangeEvent::SecretMismatch(target) => self.rotator.dial(&target).await,
         }
     }
 
     async fn answer(&self, exchange: Exchange, hello: &[u8]) -> Result<(), LinkError> {
         match frame::decode(hello, MAX_HELLO).map_err(|_| LinkError::Misbehaved("malformed credential request"))? {
             Hello::Join { issuer, id, opening } => {
-                let secrets = self.secrets().await.map_err(|_| LinkError::Closed("shutting down"))?;
-                self.tokens.serve_join(exchange, secrets, (issuer, id), &opening).await
+                self.tokens.serve_join(exchange, self.secrets().await, (issuer, id), &opening).await
             }
+            Hello::Sync => self.rotator.answer(exchange).await,
         }
     }
 }

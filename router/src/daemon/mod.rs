@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use meshwork_api::policy::controller_socket;
+use meshwork_credentials::keychain::Keychain;
 use meshwork_dns::Dns;
 use meshwork_identity::{Identity, Secrets};
 use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
@@ -46,7 +47,7 @@ use crate::config::{
     BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart, Settings,
     Takeover, meaningless_variables,
 };
-use crate::credentials::{Credentials, Tokens};
+use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::guard;
 use crate::datapath::kernel::perimeter::Perimeter;
@@ -145,6 +146,7 @@ fn purge_everything() -> Result<(), StartError> {
 /// What is opened before the first kernel object is made.
 struct Opened {
     host: Host,
+    keychain: Keychain,
     ports: Ports,
     signals: Signals,
 }
@@ -174,7 +176,7 @@ async fn run(
     log: LogFilter,
 ) -> Result<(), StartError> {
     let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
-    let Opened { host, mut ports, signals } = open(&config).await?;
+    let Opened { host, keychain, mut ports, signals } = open(&config).await?;
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
     let config = Arc::new(config);
@@ -193,7 +195,6 @@ async fn run(
     tokio::spawn(node::lease_own_address(allocator.clone()));
     supervisor::spawn("sandbox reconciler", sandboxes::reconcile(allocator.clone(), node.clone()));
     supervisor::spawn("heap trimmer", heap::trim_periodically());
-    supervisor::spawn("secret reloader", secrets::reload(Arc::clone(&config), signals.hangup, node.clone()));
     let listener_state = Arc::new(watch::Sender::new(ListenerState::Open));
     let listeners = (&ports.api, &ports.metrics);
     let takeover =
@@ -210,7 +211,10 @@ async fn run(
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
-    let credentials = Credentials::start(node.clone(), tokens, parts.control.accept_exchanges());
+    let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
+    let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
+    let reload = secrets::reload(Arc::clone(&config), signals.hangup, node.clone(), credentials.rotator());
+    supervisor::spawn("secret reloader", reload);
     let streams = StreamSlots::default();
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let context = Context::new(services, Some(credentials));
@@ -338,7 +342,8 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let state = disk_reserve::retry_if_full(&config.state_dir, || {
         NodeState::open(&config.state_dir, &mut crate::random::fill)
     })?;
-    let secrets = secrets::apply_revocations(secrets::create_or_read(config)?, &state)?;
+    let keychain = load_keychain(config, state.identity().peer_id(), &secrets::create_or_read(config)?)?;
+    let secrets = secrets::apply_revocations(keychain.secrets(), &state)?;
     let api = match left_api {
         Some(api) => api,
         None => meshwork_api::socket::bind(&config.socket).await?,
@@ -351,7 +356,7 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let run = Run::begin(disk_reserve::retry_if_full(&config.state_dir, || state.next_incarnation())?);
     tracing::info!(peer = %identity.peer_id(), incarnation = %run.incarnation, resumed, "loaded this node's identity");
     let host = Host { state, liveness, resumed, run, identity, secrets };
-    Ok(Opened { host, ports: Ports { carrier, metrics, api, path }, signals })
+    Ok(Opened { host, keychain, ports: Ports { carrier, metrics, api, path }, signals })
 }
 
 /// Reuses the predecessor's metrics listener unless the address has changed.

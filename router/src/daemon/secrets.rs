@@ -9,6 +9,7 @@ use tokio::signal::unix::Signal;
 
 use super::StartError;
 use crate::config::Config;
+use crate::credentials::Rotator;
 use crate::node::NodeHandle;
 
 /// Validates the secret files without creating any. A joining node must have one.
@@ -56,12 +57,12 @@ fn read(config: &Config) -> Result<Secrets, StartError> {
 }
 
 /// Reloads the secret files on each SIGHUP. A failure changes nothing.
-pub(super) async fn reload(config: Arc<Config>, mut hangups: Signal, node: NodeHandle) {
+pub(super) async fn reload(config: Arc<Config>, mut hangups: Signal, node: NodeHandle, rotator: Arc<Rotator>) {
     while hangups.recv().await.is_some() {
         match read(&config) {
             Ok(secrets) => {
                 tracing::info!("reloaded the secret files");
-                if node.set_secrets(secrets).await.is_err() {
+                if node.secrets_reloaded().await.is_err() || rotator.configure(&secrets).await.is_err() {
                     return;
                 }
             }

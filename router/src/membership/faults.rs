@@ -34,6 +34,7 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
              of another cluster"
         ));
     }
+    faults.extend(own_revocation(mesh));
     faults.extend(duplicate_cluster_name(mesh));
     for (peer, refusal) in mesh.trust().refusals().filter(|(_, refusal)| refusal.is_wrong_cluster()) {
         faults.push(format!("{} is refused: {}", label(*peer, &refusal.nickname), refusal.reason()));
@@ -41,6 +42,15 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
     faults.extend(missing_secret(mesh));
     faults.extend(isolation(now, mesh));
     faults
+}
+
+/// Any member can claim this, so it is shown only while the node is isolated.
+fn own_revocation(mesh: &Mesh) -> Option<String> {
+    let by = mesh.trust().revoked_by().filter(|_| mesh.reachable().next().is_none())?;
+    Some(format!(
+        "this node was revoked, according to {}; to rejoin, delete its state directory and use a new join token",
+        mesh.label(by)
+    ))
 }
 
 /// Reports that the node recently lost contact with all of its peers.

@@ -4,6 +4,7 @@
 
 pub(crate) mod clusters;
 pub(crate) mod faults;
+pub(crate) mod keyrings;
 pub(crate) mod names;
 mod removals;
 pub(crate) mod report;
@@ -22,6 +23,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use meshwork_api::event::EventKind;
 use meshwork_api::model::{PeerName, PeerState};
+use meshwork_credentials::keychain::Enrollment;
 use meshwork_gossip::{Gossip, Member, MemberState};
 use meshwork_identity::Secrets;
 use meshwork_state::KnownPeer;
@@ -124,6 +126,25 @@ impl Mesh {
         let mut peers: Vec<PeerId> = self.gossip.members().map(|member| member.id).collect();
         peers.retain(|peer| self.reload_record(*peer));
         peers
+    }
+
+    /// Returns the newly revoked identities. Takes full effect with the next [`Self::set_secrets`].
+    pub(crate) fn set_enrollment(&mut self, enrollment: Enrollment) -> Vec<PeerId> {
+        let revoked = self.trust.set_enrollment(enrollment);
+        for peer in revoked.iter().copied().filter(|peer| !self.nickname(*peer).is_empty()) {
+            tracing::warn!(peer = self.label(peer), "peer revoked");
+            self.peer_event(
+                peer,
+                EventKind::MemberRefused { peer },
+                "its identity was revoked by `meshctl peer revoke`",
+            );
+        }
+        revoked
+    }
+
+    /// A member refused this node's identity.
+    pub(crate) fn set_revoked_by(&mut self, peer: PeerId) {
+        self.trust.set_revoked_by(peer);
     }
 
     /// Revokes or readmits a cluster. Takes effect with the next [`Self::set_secrets`].

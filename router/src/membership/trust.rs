@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use meshwork_api::event::EventKind;
+use meshwork_credentials::keychain::Enrollment;
 use meshwork_gossip::Gossip;
 use meshwork_identity::authenticator::{self, Membership};
 use meshwork_identity::{KeyId, Secrets};
@@ -41,6 +42,9 @@ pub(crate) struct Trust {
     cluster_keys: BTreeMap<PeerId, Vec<KeyId>>,
     /// A peer rejected this node as revoked, and no other cluster has accepted it since.
     own_cluster_revoked: bool,
+    enrollment: Enrollment,
+    /// The member that says that this node's identity is revoked.
+    revoked_by: Option<PeerId>,
 }
 
 /// What a refused peer claims.
@@ -70,8 +74,17 @@ impl Refusal {
 
 impl Trust {
     pub(crate) fn new(secrets: Secrets, revocations: BTreeMap<String, RevocationRecord>) -> Self {
-        let (refused, revoked_peers, cluster_keys) = Default::default();
-        Self { secrets, revocations, refused, revoked_peers, cluster_keys, own_cluster_revoked: false }
+        let (refused, revoked_peers, cluster_keys, enrollment, revoked_by) = Default::default();
+        Self {
+            secrets,
+            revocations,
+            refused,
+            revoked_peers,
+            cluster_keys,
+            own_cluster_revoked: false,
+            enrollment,
+            revoked_by,
+        }
     }
 
     pub(crate) fn secrets(&self) -> &Secrets {
@@ -80,7 +93,35 @@ impl Trust {
 
     /// Whether a peer must get no traffic.
     pub(crate) fn excludes(&self, peer: PeerId) -> bool {
-        self.refuses(peer) || self.revoked_peers.contains(&peer)
+        self.refuses(peer) || self.revoked_peers.contains(&peer) || self.is_revoked_identity(peer)
+    }
+
+    pub(crate) fn revoked_identities(&self) -> &BTreeSet<PeerId> {
+        &self.enrollment.revoked
+    }
+
+    pub(crate) fn is_revoked_identity(&self, peer: PeerId) -> bool {
+        self.enrollment.revoked.contains(&peer)
+    }
+
+    /// Whether a peer is admitted and entitled to a rotated secret.
+    pub(crate) fn is_enrolled(&self, peer: PeerId) -> bool {
+        let is_accepted = |key_id: &KeyId| self.secrets.by_key_id(*key_id).is_some();
+        self.enrollment.members.get(&peer).is_some_and(is_accepted) && !self.excludes(peer)
+    }
+
+    pub(super) fn revoked_by(&self) -> Option<PeerId> {
+        self.revoked_by
+    }
+
+    pub(super) fn set_revoked_by(&mut self, peer: PeerId) {
+        self.revoked_by = Some(peer);
+    }
+
+    /// Returns the newly revoked identities.
+    pub(super) fn set_enrollment(&mut self, enrollment: Enrollment) -> Vec<PeerId> {
+        let before = std::mem::replace(&mut self.enrollment, enrollment);
+        self.enrollment.revoked.difference(&before.revoked).copied().collect()
     }
 
     /// Whether a peer's entries and messages must be ignored.
@@ -136,7 +177,11 @@ impl Trust {
     /// Peers that have no accepted secret.
     pub(super) fn without_secret(&self) -> impl Iterator<Item = PeerId> {
         let strangers = self.refused.iter().filter(|(_, refusal)| !refusal.is_wrong_cluster());
-        strangers.map(|(peer, _)| peer).chain(&self.revoked_peers).copied()
+        strangers
+            .map(|(peer, _)| peer)
+            .chain(&self.revoked_peers)
+            .copied()
+            .filter(|peer| !self.is_revoked_identity(*peer))
     }
 
     pub(super) fn is_own_cluster_revoked(&self) -> bool {
@@ -177,7 +222,7 @@ impl Trust {
         self.cluster_keys.remove(&peer);
         self.revoked_peers.remove(&peer);
         let before = self.refused.remove(&peer);
-        match self.verify(gossip, peer, &record.cluster) {
+        match self.standing(gossip, peer, &record.cluster) {
             Membership::Member(keys) => {
                 if !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()) {
                     self.cluster_keys.insert(peer, keys);
@@ -198,6 +243,23 @@ impl Trust {
             }
         }
         true
+    }
+
+    /// A member that has missed a rotation stays a member, so that it is still dialled and keeps its addresses. It can open no link or
+    /// session until it has caught up.
+    fn standing(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Membership {
+        if self.is_revoked_identity(peer) {
+            return Membership::CutOff;
+        }
+        let entitled = self.enrollment.members.get(&peer).copied();
+        let entitled = entitled.filter(|key_id| self.secrets.limit(*key_id).is_none_or(|limit| limit == cluster));
+        match (self.verify(gossip, peer, cluster), entitled) {
+            (Membership::Stranger, Some(key_id)) if self.secrets.by_key_id(key_id).is_some() => {
+                Membership::Member(vec![key_id])
+            }
+            (Membership::Stranger, Some(_)) => Membership::CutOff,
+            (standing, _) => standing,
+        }
     }
 
     fn verify(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Membership {

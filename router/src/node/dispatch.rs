@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use meshwork_api::event::EventKind;
+use meshwork_credentials::status::SecretStatuses;
 use meshwork_gossip::{Event, MemberState};
 use meshwork_identity::Secrets;
 use meshwork_ipam::{Effect, Input, MAX_MESSAGE, Message};
@@ -21,6 +22,7 @@ use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
 use crate::ipam::allocator::AddressEvent;
 use crate::ipam::{RING_TOPIC, election, publisher};
+use crate::membership::keyrings::{self, KeyringUpdate};
 use crate::paths::probe_socket::Frame;
 use crate::paths::vxlan_peers;
 use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
@@ -52,7 +54,8 @@ impl Node {
                 self.mesh.peer_event(peer, kind, &format!("its daemon restarted as incarnation {incarnation}"));
                 self.peer_changed(peer);
             }
-            Event::Message { from, .. } if self.mesh.trust().refuses(from) => {}
+            Event::Message { from, .. }
+                if self.mesh.trust().refuses(from) || self.mesh.trust().is_revoked_identity(from) => {}
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
                 Ok(message) => {
                     self.retries.received(&message);
@@ -126,6 +129,7 @@ impl Node {
                     }
                 }
             }
+            SecretStatuses::ID => self.io.keyring_peers_changed.notify_one(),
             Ring::ID => self.allocator_feed.ring_changed(origin),
             FreeSpace::ID | WitnessSets::ID | Seeds::ID => self.allocator_feed.member_changed(origin),
             Removals::ID => {
@@ -168,6 +172,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
+        self.io.keyring_peers_changed.notify_one();
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
         self.registry.node_changed(now, peer);
@@ -207,6 +212,13 @@ impl Node {
         self.apply_secrets(now, self.mesh.trust().secrets().clone());
     }
 
+    pub(super) fn apply_keyrings(&mut self, now: Instant, update: KeyringUpdate) {
+        let revoked = self.mesh.set_enrollment(update.enrollment);
+        self.apply_secrets(now, update.secrets);
+        revoked.into_iter().for_each(|peer| self.admission_changed(now, peer));
+        keyrings::publish(now, &mut self.mesh.writer(), update.statuses);
+    }
+
     pub(super) fn apply_secrets(&mut self, now: Instant, secrets: Secrets) {
         for peer in self.mesh.set_secrets(now, secrets) {
             self.admission_changed(now, peer);
@@ -219,7 +231,7 @@ impl Node {
         self.fallback.set_secrets(secrets);
         self.vxlan.set_secrets(secrets);
         self.io.tunnel.set_secrets(secrets.clone());
-        self.peering.set_secrets(secrets);
+        self.peering.set_secrets(secrets, self.mesh.trust());
     }
 
     pub(super) fn apply_peering_outputs(&mut self) {

@@ -16,7 +16,6 @@ use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
 use meshwork_dns::MetricsSnapshot;
-use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
 use meshwork_sys::multicast::MulticastSocket;
@@ -31,6 +30,7 @@ use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
 use crate::handover::{HandoverChannel, HandoverError};
+use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
 use crate::observe::events::Watcher;
@@ -161,7 +161,7 @@ impl NodeHandle {
         fn clusters() -> model::Clusters = node.clusters();
         fn revoke_cluster(name: String) -> Result<model::RevokedCluster, ClusterError> = node.cut_off(&name);
         fn admit_cluster(name: String) -> Result<(), ClusterError> = node.admit_cluster(&name);
-        fn set_secrets(secrets: Secrets) -> () = node.set_secrets(secrets);
+        fn secrets_reloaded() -> () = node.secrets_reloaded();
         fn secrets_refused(reason: String) -> () = node.secrets_refused(&reason);
         fn paths() -> model::PathsReport = node.paths_report();
         fn path(peer: PeerId) -> Option<model::Path> = node.path(peer);
@@ -179,7 +179,10 @@ impl NodeHandle {
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
 
-        fn secrets() -> Secrets = node.mesh.trust().secrets().clone();
+        fn keyring_peers() -> PeerView = PeerView::new(&node.mesh, node.peering.neighbour_addresses());
+        fn watch_keyring_peers() -> Arc<Notify> = Arc::clone(&node.io.keyring_peers_changed);
+        fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
+        fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
         fn publish_tokens(records: Vec<(TokenId, TokenRecord)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);

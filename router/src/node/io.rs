@@ -35,6 +35,8 @@ pub(super) struct Io {
     /// Tells the policy controller's stream which nodes to read again.
     pub(super) changed_nodes: Feed<PeerId>,
     pub(super) multicast_links_changed: Arc<Notify>,
+    /// Wakes the task that rotates secrets.
+    pub(super) keyring_peers_changed: Arc<Notify>,
 }
 
 /// Results from the threads that the node starts itself.

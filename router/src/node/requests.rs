@@ -242,8 +242,12 @@ impl Node {
 
     /// Replaces the secrets and closes the links whose secret is no longer accepted.
     pub fn set_secrets(&mut self, secrets: Secrets) {
-        self.mesh.events().record(EventKind::SecretsReread, "secrets", "reloaded the secret files on SIGHUP");
+        self.secrets_reloaded();
         self.apply_secrets(Instant::now(), secrets);
+    }
+
+    pub(super) fn secrets_reloaded(&self) {
+        self.mesh.events().record(EventKind::SecretsReread, "secrets", "reloaded the secret files on SIGHUP");
     }
 
     /// Records that the secret files could not be reloaded.

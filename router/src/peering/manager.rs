@@ -22,7 +22,7 @@ use super::links::{Links, Verdict};
 use super::neighbours::Neighbours;
 use super::report;
 use crate::config::Target;
-use crate::membership::{LinkDriver, Mesh};
+use crate::membership::{LinkDriver, Mesh, Trust};
 use crate::observe::log::truncated;
 use crate::random::jitter;
 use crate::runtime_files;
@@ -196,11 +196,15 @@ impl Peering {
         self.neighbours.dialer.unlinked(now, peer, &reason, jitter());
     }
 
-    /// Replaces the secrets and closes the links whose secret is no longer accepted.
-    pub(crate) fn set_secrets(&self, secrets: &Secrets) {
+    /// Replaces the secrets and closes the links whose secret is no longer accepted. A link to a member of a rotated keyring stays,
+    /// because its identity is entitled to the new secret.
+    pub(crate) fn set_secrets(&self, secrets: &Secrets, trust: &Trust) {
         self.control.set_secrets(secrets.clone());
+        self.control.set_revoked(trust.revoked_identities().clone());
         for link in self.links.iter().map(|(_, link)| &link.sender).chain(self.pending.iter()) {
-            if !self.control.accepts(link.key_id) {
+            if trust.is_revoked_identity(link.peer) {
+                link.close(Refused::WrongSecret.code());
+            } else if !self.control.accepts(link.key_id) && !trust.is_enrolled(link.peer) {
                 link.close(if secrets.limit(link.key_id).is_some() { Refused::CutOff.code() } else { 0 });
             }
         }
@@ -270,8 +274,8 @@ impl Peering {
 
     fn link_up(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, link: LinkSender) {
         let peer = link.peer;
-        if !self.control.accepts(link.key_id) {
-            // The secrets changed during the handshake.
+        if mesh.trust().is_revoked_identity(peer) || !self.control.accepts(link.key_id) {
+            // The peer was revoked or the secrets changed during the handshake.
             link.close(0);
             if let Some(target) = &link.target {
                 self.neighbours.dialer.failed(now, target, "the link's secret is no longer accepted", false, jitter());

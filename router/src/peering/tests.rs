@@ -94,7 +94,7 @@ async fn a_link_carries_gossip_until_its_secret_is_withdrawn() {
     assert!(hosts[1].outputs.contains(&Output::LinkChanged(first)));
     assert_eq!(hosts[1].peering.fault(), None);
 
-    hosts[0].peering.set_secrets(&secrets(9));
+    hosts[0].peering.set_secrets(&secrets(9), hosts[0].mesh.trust());
     run_until(&mut hosts, |hosts| hosts[1].peering.fault().is_some()).await;
     assert_eq!(hosts[1].peering.links().address(first), None);
 }

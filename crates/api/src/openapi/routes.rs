@@ -1,7 +1,7 @@
 //! The routes of the control API, with their request and response types.
 
 use super::{Document, schema};
-use crate::{check, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, service};
+use crate::{check, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, rotation, service};
 
 pub(super) fn describe(api: &mut Document) {
     api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
@@ -29,6 +29,13 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/tokens/revoke", "Revoke a join token")
         .body::<credentials::TokenRevocation>()
         .returns::<model::Done>();
+    api.get("/v1/secret", "Show the progress of secret rotation").returns::<rotation::Rotation>();
+    api.post("/v1/secret/rotate", "Start a secret rotation, optionally revoking peers")
+        .body::<rotation::RotationRequest>()
+        .returns::<rotation::RotationStarted>();
+    api.post("/v1/secret/export", "Return the newest secrets (used by mesh-cluster)")
+        .body::<model::Done>()
+        .returns::<rotation::ExportedSecrets>();
 
     api.get("/v1/paths", "List active and candidate data paths").returns::<model::PathsReport>();
     api.post("/v1/ping", "Probe the data path to a peer once")

@@ -7,11 +7,13 @@
 //! - [`condition`]: maintains the Node's `NetworkUnavailable` condition
 //! - [`nodes`]: selects dial targets and peers to remove
 //! - [`report`]: publishes the daemon's status as that condition and as events
+//! - [`rotation`]: stores rotated secrets in the Secret
 
 mod condition;
 mod health;
 mod nodes;
 mod report;
+mod rotation;
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -103,6 +105,8 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
     let (mut terminated, mut reporter) =
         (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
+    let rotations = rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone());
+    meshwork_supervisor::spawn("Secret updater", rotations);
     meshwork_supervisor::spawn(
         "export publisher",
         services::share(client, monitor, args.place.node.clone(), daemon.clone(), args.imports),

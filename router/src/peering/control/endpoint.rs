@@ -1,5 +1,6 @@
 //! Dials and accepts control links.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -10,13 +11,14 @@ use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, KeyId, Secrets};
 use meshwork_sys::udp::UdpSocket;
 use meshwork_tunnel::is_stream_address;
+use meshwork_wire::PeerId;
 use quinn::{ClientConfig, ConnectError, ConnectionError, Endpoint, Incoming};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::dialer::TargetKey;
 use super::duplicate::Run;
-use super::exchange::{Exchange, ExchangeEvent};
+use super::exchange::{Exchange, ExchangeDialer, ExchangeEvent};
 use super::link::{self, ADMISSION_TIMEOUT, Direction, LinkError, LinkEvent, LinkId, Local};
 use super::rejections::{RejectedConnection, RejectionLog};
 use super::runtime::QuicRuntime;
@@ -48,6 +50,7 @@ const QUEUED_EXCHANGES: usize = 64;
 pub struct ControlEndpoint {
     endpoint: Endpoint,
     client: ClientConfig,
+    exchange_client: ClientConfig,
     shared: Arc<Shared>,
     timers: Timers,
 }
@@ -90,7 +93,8 @@ impl ControlEndpoint {
         let runtime = Arc::new(QuicRuntime(timers.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(configs.endpoint, Some(configs.server), socket, runtime)?;
         let secrets = arc_swap::ArcSwap::from_pointee(secrets);
-        let local = Local { key: identity.public_key(), run, secrets, limiters: Mutex::default() };
+        let local =
+            Local { key: identity.public_key(), run, secrets, revoked: Default::default(), limiters: Mutex::default() };
         let shared = Arc::new(Shared {
             local,
             events,
@@ -102,7 +106,7 @@ impl ControlEndpoint {
             exchanges: OnceLock::new(),
         });
         meshwork_supervisor::spawn("QUIC listener", accept(endpoint.clone(), Arc::clone(&shared)));
-        Ok(Self { endpoint, client: configs.client, shared, timers })
+        Ok(Self { endpoint, client: configs.client, exchange_client: configs.exchange, shared, timers })
     }
 
     /// The timers that QUIC uses, for the event loop to share.
@@ -115,6 +119,15 @@ impl ControlEndpoint {
         let (sender, events) = mpsc::channel(QUEUED_EXCHANGES);
         self.shared.exchanges.get_or_init(|| sender);
         events
+    }
+
+    /// Opens credential exchanges from this node's identity and port.
+    pub(crate) fn exchange_dialer(&self) -> ExchangeDialer {
+        ExchangeDialer {
+            endpoint: self.endpoint.clone(),
+            client: self.exchange_client.clone(),
+            key: self.shared.local.key,
+        }
     }
 
     /// Dials in the background and sends `caller` in the greeting. The result arrives as a [`LinkEvent`].
@@ -136,6 +149,9 @@ impl ControlEndpoint {
                 }
                 Err(error) => {
                     shared.count(&error);
+                    if matches!(error, LinkError::Rejected(Refused::WrongSecret)) {
+                        shared.report_exchange(ExchangeEvent::SecretMismatch(target.clone()));
+                    }
                     // Sending fails only during shutdown.
                     let _ = shared.events.send(LinkEvent::DialFailed(target, error)).await;
                 }
@@ -146,6 +162,11 @@ impl ControlEndpoint {
     /// Replaces the secrets used to authenticate new links.
     pub fn set_secrets(&self, secrets: Secrets) {
         self.shared.local.secrets.store(Arc::new(secrets));
+    }
+
+    /// Replaces the identities whose inbound connections are refused.
+    pub(crate) fn set_revoked(&self, revoked: BTreeSet<PeerId>) {
+        self.shared.local.revoked.store(Arc::new(revoked));
     }
 
     /// Starts or stops shedding inbound handshakes.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use meshwork_credentials::message::MAX_HELLO;
 use meshwork_identity::admission::{Channel, Refused};
 use meshwork_identity::{Identity, PublicKey};
+use meshwork_wire::PeerId;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
 use tokio::time::timeout;
@@ -25,6 +26,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum ExchangeEvent {
     /// A client connected and sent its first frame.
     Inbound(Box<Exchange>, Vec<u8>),
+    /// A dialled node has no secret in common with this one. One of the two may have missed a rotation.
+    SecretMismatch(TargetKey),
 }
 
 /// One connection and its stream. Dropping it closes the connection.
@@ -94,6 +97,10 @@ impl ExchangeDialer {
         let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
             .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))?;
         Ok(Self { endpoint, client, key: identity.public_key() })
+    }
+
+    pub(crate) fn peer_id(&self) -> PeerId {
+        self.key.peer_id()
     }
 
     /// Connects to the first address of `target` that answers.

@@ -4,6 +4,7 @@
 //! gossip frames. The initiator greets first, so that the responder can redirect it ([`LinkRequest`]). Unreliable frames use
 //! QUIC datagrams. A client that does not authenticate within [`ADMISSION_TIMEOUT`] of its handshake is disconnected.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -229,6 +230,8 @@ pub(super) struct Local {
     pub(super) key: PublicKey,
     pub(super) run: Run,
     pub(super) secrets: arc_swap::ArcSwap<Secrets>,
+    /// Identities that are refused whatever secret they prove.
+    pub(super) revoked: arc_swap::ArcSwap<BTreeSet<PeerId>>,
     pub(super) limiters: Mutex<RateLimiters>,
 }
 
@@ -372,6 +375,9 @@ pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) 
             // Closing now could discard the greeting. The initiator closes after reading it.
             connection.closed().await;
             return Err(duplicate::classify(&ours, &theirs, &connection));
+        }
+        if local.revoked.load().contains(&channel.theirs.peer_id()) {
+            return Err(Refused::WrongSecret.into());
         }
         let acceptor = Acceptor::new(&secrets, &channel)?;
         let opening = read_frame(&mut receive, admission::MAX_FRAME).await?;

@@ -2,16 +2,20 @@
 
 use meshwork_api::credentials::SharedSecret;
 use meshwork_credentials::grant::{Grant, JoinSettings, MAX_GRANT_BYTES};
+use meshwork_credentials::keychain::{Keychain, MAX_KEYRINGS_BYTES};
 use meshwork_credentials::ledger::{Ledger, TokenRecord};
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
+use meshwork_credentials::status::{Peer, Presence};
 use meshwork_credentials::token::{Token, TokenId};
-use meshwork_identity::Secret;
+use meshwork_identity::{Secret, Secrets};
 use meshwork_wire::{PeerId, frame};
 
 const ID: TokenId = TokenId([3; 8]);
+const RECEIVER: PeerId = PeerId([1; 16]);
 const ISSUER: PeerId = PeerId([2; 16]);
 
 pub(super) fn run(bytes: &[u8]) {
+    rotate(bytes);
     let text = String::from_utf8_lossy(bytes);
     if let Ok(token) = Token::parse(&text) {
         assert_eq!(Token::parse(&token.to_text()), Ok(token));
@@ -37,6 +41,33 @@ pub(super) fn run(bytes: &[u8]) {
     }
 }
 
+fn files() -> Secrets {
+    let secrets = Secrets::new(vec![Secret::generate([1; 32])]);
+    secrets
+        .and_then(|secrets| secrets.with_limited(vec![("b".into(), Secret::generate([2; 32]))]))
+        .expect("they differ")
+}
+
+/// A node that shares its secrets with `other`.
+fn keychain(me: PeerId, other: PeerId) -> Keychain {
+    let mut keychain = Keychain::restore(me, &files(), None).expect("nothing is saved");
+    keychain.observe(&[Peer { id: other, state: Presence::Alive, statuses: None }], |_, _, _| true);
+    keychain
+}
+
+/// Treats the input as a member's keyrings, as its status, and as the saved state.
+fn rotate(bytes: &[u8]) {
+    let mut node = Keychain::restore(RECEIVER, &files(), Some(bytes)).unwrap_or_else(|_| keychain(RECEIVER, ISSUER));
+    let statuses = frame::decode(bytes, bytes.len()).ok();
+    let _ = node.is_behind(&Peer { id: ISSUER, state: Presence::Alive, statuses });
+    node.rotate(&[], &mut || [7; 32]);
+    node.receive(ISSUER, frame::decode(bytes, MAX_KEYRINGS_BYTES).unwrap_or_default(), &mut || [8; 32]);
+    let saved = node.to_saved();
+    let restored = Keychain::restore(RECEIVER, &files(), saved.as_deref().map(Vec::as_slice));
+    assert!(restored.is_ok(), "what a node saves, it can load");
+    let _ = (node.secrets(), node.enrollment());
+}
+
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let secret = Secret::generate([1; 32]);
     let token = Token::new(&secret, ISSUER, ID, vec!["192.0.2.1".into(), "[2001:db8::1]:7000".into()]);
@@ -55,7 +86,15 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         },
     };
     let grant = serde_json::to_vec(&grant).expect("valid JSON");
+    let (mut sender, mut byte) = (keychain(ISSUER, RECEIVER), 2);
+    sender.rotate(&[PeerId([9; 16])], &mut || {
+        byte += 1;
+        [byte; 32]
+    });
     vec![
+        frame::encode(&sender.offer(RECEIVER).expect("a member")),
+        frame::encode(&sender.statuses()),
+        sender.to_saved().expect("a rotated secret").to_vec(),
         token.expect("valid addresses").to_text().as_bytes().to_vec(),
         ID.to_string().into_bytes(),
         frame::encode(&Hello::Join { issuer: ISSUER, id: ID, opening: vec![1; 39] }),

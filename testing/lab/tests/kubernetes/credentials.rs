@@ -1,10 +1,11 @@
-//! A cluster joins with a token from the Helm chart, against a real API server and under the role that we ship.
+//! A cluster joins with a token from the Helm chart and follows a rotation, against a real API server and under the role that we ship.
 
+use std::time::Duration;
 use std::{fs, thread};
 
 use data_encoding::BASE64;
 use meshwork_api::credentials::Tokens;
-use meshwork_lab::{Binaries, Host, Lab};
+use meshwork_lab::{Binaries, Host, Lab, Progress, eventually};
 use serde_json::json;
 
 use crate::pod_network::{config_map, install};
@@ -46,6 +47,39 @@ fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
     let settings = prepare(node, "separate");
     assert!(settings.contains(r#"other-range = ["10.32.0.0/12"]"#) && !settings.contains("ipam-init"), "{settings}");
     api.delete(&config_map("meshwork", &json!({})));
+
+    the_secret_follows_a_rotation(member, node, &api);
+}
+
+fn the_secret_follows_a_rotation(member: &Host, node: &Host, api: &ApiServer) {
+    let (state, socket) = (node.directory().join("first"), format!("--socket={}", node.socket().display()));
+    let daemon = [
+        Binaries::find().unwrap().meshd.display().to_string(),
+        format!("--config={}/node.toml", state.display()),
+        format!("--state-dir={}", state.display()),
+        socket.clone(),
+    ];
+    let _daemon = node.namespace().spawn(daemon, &node.log()).unwrap();
+    node.meshctl(&["status", "--wait"]).unwrap();
+    let original = secret_of(member);
+    member.meshctl(&["secret", "rotate"]).unwrap();
+    assert_ne!(secret_of(member), original);
+    assert_eq!(stored_secret(node, api), original, "the sidecar is not running yet");
+    prepare(node, "first");
+
+    let [plugins, networks] = ["plugins", "networks"].map(|flag| format!("--{flag}={}", state.display()));
+    let sidecar = mesh_cluster(node, &["follow", &socket, &plugins, &networks]);
+    let _sidecar = node.namespace().spawn(sidecar, &node.directory().join("sidecar.log")).unwrap();
+    eventually(Duration::from_secs(60), "the new secret in the Secret", || {
+        let is_stored = stored_secret(node, api) == secret_of(member);
+        Ok(if is_stored { Progress::Done(()) } else { Progress::Missing("the old secret".into()) })
+    })
+    .unwrap();
+    for state in ["first", "second", "new"] {
+        prepare(node, state);
+        let written = fs::read_to_string(node.directory().join(state).join("secret")).unwrap();
+        assert_eq!(written.trim(), secret_of(member), "a node that is up to date, one that was offline, and a new one");
+    }
 }
 
 /// Applies the Secret as the chart renders it.

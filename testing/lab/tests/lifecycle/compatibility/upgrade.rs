@@ -266,3 +266,38 @@ fn the_state_of_a_killed_release_is_restored_whole() {
     host.start().unwrap();
     wait_until("the state before the upgrade", || stored_state(host), |after| *after == before);
 }
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn tokens_work_in_a_mixed_mesh_and_rotation_names_the_released_nodes() {
+    let (installations, builder) = Installations::lab("mixedrotate", 3);
+    installations.upgrade(1);
+    let lab = builder.up().unwrap();
+    let (current, pods) = (lab.host(1), [1, 2, 3].map(|host| lab.host(host).pod("pod").unwrap()));
+    let mut shell = meshwork_lab::administer(lab.host(2), "192.0.2.99", REDEEM, &[&mixed_token(&lab)]).unwrap();
+    shell.wait_for("finished\n", DEADLINE).unwrap();
+
+    for command in [&["secret", "rotate"][..], &["secret", "rotate", "--wait"]] {
+        let refusal = current.meshctl(command).unwrap_err().to_string();
+        assert!(refusal.contains("(h2)") && refusal.contains("upgrade"), "{refusal}");
+        assert_eq!(refusal.contains("(h3)"), command[0] == "secret", "{refusal}");
+    }
+    installations.upgrade(2);
+    lab.host(2).take_over_with(&[]).unwrap();
+    assert_working(&lab, &pods);
+    current.meshctl(&["secret", "rotate", "--force", "--timeout", "90"]).unwrap();
+
+    // The node that was cut off catches up once it is upgraded.
+    installations.upgrade(3);
+    lab.host(3).restart().unwrap();
+    assert_working(&lab, &pods);
+}
+
+/// The host is in use, so only the exchange is checked.
+const REDEEM: &str = r#"printf '0123456789abcdef%s' "$1" | meshd redeem-token | grep -q secret && echo finished"#;
+
+/// A token whose first address leads to a released node.
+fn mixed_token(lab: &Lab) -> String {
+    let addresses = [3, 1].map(|host| lab.host(host).underlay()[0].to_string()).join(",");
+    lab.host(1).meshctl(&["token", "create", "--address", &addresses]).unwrap()
+}

@@ -1,0 +1,321 @@
+//! Runs the [`Keychain`]: saves it, applies it to the node, and exchanges keyrings with peers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use meshwork_api::credentials::SharedSecret;
+use meshwork_api::model::{API_VERSION, PeerName};
+use meshwork_api::rotation::{Rotation, RotationPhase, RotationRequest, RotationStarted};
+use meshwork_credentials::keychain::{Denied, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES};
+use meshwork_credentials::message::Hello;
+use meshwork_credentials::status::{Phase, Presence, SecretStatus};
+use meshwork_identity::Secrets;
+use meshwork_identity::admission::Refused;
+use meshwork_state::StateError;
+use meshwork_wire::{PeerId, frame};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use zeroize::Zeroizing;
+
+use super::{EXCHANGE_TIMEOUT, files, secret_files};
+use crate::config::Config;
+use crate::membership::keyrings::{KeyringUpdate, PeerView};
+use crate::node::{NameError, NodeGone, NodeHandle};
+use crate::peering::control::dialer::TargetKey;
+use crate::peering::control::{Exchange, ExchangeDialer, LinkError};
+
+/// The pause between passes, which grows with the mesh because each pass reads every peer's status.
+const PASS_INTERVAL: Duration = Duration::from_millis(100);
+const PASS_INTERVAL_PER_PEER: Duration = Duration::from_micros(500);
+
+/// The pause between exchanges with one peer. A node also waits this long before it asks peers that are not its neighbours.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Peers per revocation, and names per error message.
+const MAX_REVOKED: usize = 256;
+const MAX_NAMED: usize = 20;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RotationError {
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error("cannot revoke this node itself; run the command on another node")]
+    Oneself,
+    #[error("cannot revoke more than {MAX_REVOKED} peers at once; use several commands")]
+    TooMany,
+    #[error(
+        "cannot rotate the secret: the release on {0} cannot take part; upgrade or remove those nodes, or use --force \
+         to cut them off until they are upgraded"
+    )]
+    TooOld(String),
+    #[error("cannot rotate the secret, so nothing was changed: {0}; free some space or use another node")]
+    Storage(#[from] io::Error),
+    #[error(transparent)]
+    Gone(#[from] NodeGone),
+}
+
+impl From<NodeGone> for LinkError {
+    fn from(NodeGone: NodeGone) -> Self {
+        Self::Closed("shutting down")
+    }
+}
+
+/// Combines the secret files with the rotations in the state directory.
+pub(crate) fn load_keychain(config: &Config, me: PeerId, configured: &Secrets) -> Result<Keychain, StateError> {
+    let path = config.state_dir.join(KEYRINGS_FILE);
+    let failed = |source| StateError::Io { path: path.clone(), source };
+    let saved = files::read(&path, MAX_KEYRINGS_BYTES).map_err(failed)?;
+    Keychain::restore(me, configured, saved.as_deref().map(Vec::as_slice)).map_err(|error| {
+        let remedy = "restore it, or delete it to get the keyrings from peers again";
+        failed(io::Error::other(format!("{error}; {remedy}")))
+    })
+}
+
+struct State {
+    keychain: Keychain,
+    saved: Option<Zeroizing<Vec<u8>>>,
+    /// What the event loop has: the secrets, the statuses and the number of revoked identities.
+    applied: Option<(Secrets, Vec<SecretStatus>, usize)>,
+    outdated_files: Vec<String>,
+    has_save_failed: bool,
+}
+
+pub(crate) struct Rotator {
+    config: Arc<Config>,
+    node: NodeHandle,
+    dialer: ExchangeDialer,
+    /// Held until a change is saved and applied, so that no peer gets a secret which a crash could lose.
+    state: Mutex<State>,
+}
+
+impl Rotator {
+    pub(crate) fn new(config: Arc<Config>, node: NodeHandle, dialer: ExchangeDialer, keychain: Keychain) -> Self {
+        let saved = keychain.to_saved();
+        let state = State { keychain, saved, applied: None, outdated_files: Vec::new(), has_save_failed: false };
+        Self { config, node, dialer, state: Mutex::new(state) }
+    }
+
+    /// The newest secrets, the primary first.
+    pub(crate) async fn newest(&self) -> Vec<SharedSecret> {
+        self.state.lock().await.keychain.newest()
+    }
+
+    /// Follows the secret files after they were reloaded.
+    pub(crate) async fn configure(&self, configured: &Secrets) -> Result<(), NodeGone> {
+        let mut state = self.state.lock().await;
+        state.keychain.configure(configured);
+        state.applied = None;
+        self.commit(&mut state).await
+    }
+
+    /// Starts a rotation. It is durable on return.
+    pub(crate) async fn rotate(&self, request: RotationRequest) -> Result<RotationStarted, RotationError> {
+        if request.revoke.len() > MAX_REVOKED {
+            return Err(RotationError::TooMany);
+        }
+        let mut revoked = Vec::new();
+        for name in request.revoke {
+            revoked.push(self.node.find_peer(name).await??);
+        }
+        let ids: Vec<PeerId> = revoked.iter().map(|peer| peer.id).collect();
+        if ids.contains(&self.dialer.peer_id()) {
+            return Err(RotationError::Oneself);
+        }
+        let mut state = self.state.lock().await;
+        let view = self.observe(&mut state.keychain).await?;
+        let too_old = self.names(state.keychain.too_old(&view.peers, &ids)).await?;
+        if !too_old.is_empty() && !request.force {
+            return Err(RotationError::TooOld(list(&too_old)));
+        }
+        let mut keychain = state.keychain.clone();
+        keychain.rotate(&ids, &mut random_secret);
+        self.save(&keychain, &mut state.saved).await?;
+        let known: Vec<_> = keychain.newest().into_iter().flat_map(|shared| shared.replaces).collect();
+        let accepted = keychain.secrets();
+        state.keychain = keychain;
+        tracing::warn!(revoked = list(&revoked), "started a secret rotation");
+        self.commit(&mut state).await?;
+        let is_known = |key_id| known.contains(&key_id) || accepted.by_key_id(key_id).is_some();
+        let with_other_secrets =
+            revoked.iter().filter(|peer| view.has_other_secret(peer.id, is_known)).cloned().collect();
+        Ok(RotationStarted { revoked, with_other_secrets })
+    }
+
+    pub(crate) async fn status(&self) -> Result<Rotation, NodeGone> {
+        let mut state = self.state.lock().await;
+        let view = self.observe(&mut state.keychain).await?;
+        let progress = state.keychain.progress(&view.peers);
+        let key_id = state.keychain.statuses().into_iter().flat_map(|status| status.lineage).next();
+        Ok(Rotation {
+            api: API_VERSION,
+            key_id: data_encoding::HEXLOWER.encode(&key_id.unwrap_or_default()),
+            phase: match progress.phase {
+                Phase::Distributing => RotationPhase::Distributing,
+                Phase::Switching => RotationPhase::Switching,
+                Phase::Complete => RotationPhase::Complete,
+            },
+            members: progress.members.len(),
+            pending: self.names(progress.pending).await?,
+            offline: self.names(progress.offline).await?,
+            revoked: self.names(state.keychain.enrollment().revoked).await?,
+            outdated_files: state.outdated_files.clone(),
+        })
+    }
+
+    /// Follows the peers until the event loop ends. It sleeps while no rotation is under way and no peer changes.
+    pub(super) async fn run(self: Arc<Self>) -> Result<(), NodeGone> {
+        self.commit(&mut *self.state.lock().await).await?;
+        let (changed, mut sources) = (self.node.watch_keyring_peers().await?, Sources::default());
+        loop {
+            let mut state = self.state.lock().await;
+            let view = self.observe(&mut state.keychain).await?;
+            state.keychain.advance(Instant::now(), &view.peers);
+            self.commit(&mut state).await?;
+            let ahead =
+                view.peers.iter().filter(|peer| peer.state == Presence::Alive && state.keychain.is_behind(peer));
+            let ahead: Vec<PeerId> = ahead.map(|peer| peer.id).collect();
+            let is_busy = state.keychain.is_rotating() || !ahead.is_empty();
+            drop(state);
+            if let Some((peer, address)) = sources.next(Instant::now(), &ahead, &view) {
+                let rotator = Arc::clone(&self);
+                tokio::spawn(async move {
+                    let result = timeout(EXCHANGE_TIMEOUT, rotator.dial(&TargetKey::Endpoint(peer, address))).await;
+                    if let Err(error) = result.unwrap_or(Err(LinkError::Slow)) {
+                        tracing::debug!(%peer, %error, "failed to fetch a newer keyring");
+                    }
+                });
+            }
+            sleep(PASS_INTERVAL + PASS_INTERVAL_PER_PEER * view.peers.len() as u32).await;
+            drop(view);
+            if !is_busy {
+                changed.notified().await;
+            }
+        }
+    }
+
+    /// Exchanges keyrings with the node at `target`.
+    pub(super) async fn dial(&self, target: &TargetKey) -> Result<(), LinkError> {
+        let mut exchange = self.dialer.connect(target).await?;
+        let peer = exchange.channel().theirs.peer_id();
+        let standing = self.state.lock().await.keychain.offer(peer).map(drop);
+        if standing == Err(Denied::Revoked) {
+            return Err(LinkError::Closed("the peer was revoked"));
+        }
+        exchange.send(&frame::encode(&Hello::Sync)).await?;
+        let received = self.receive(&mut exchange).await;
+        if standing.is_ok() && matches!(received, Err(LinkError::Rejected(Refused::CutOff))) {
+            self.node.revoked_by(peer).await?;
+        }
+        received?;
+        let keyrings = self.state.lock().await.keychain.offer(peer).unwrap_or_default();
+        exchange.finish(&Zeroizing::new(frame::encode(&keyrings))).await
+    }
+
+    /// The other side of [`Self::dial`].
+    pub(super) async fn answer(&self, mut exchange: Exchange) -> Result<(), LinkError> {
+        let offer = self.state.lock().await.keychain.offer(exchange.channel().theirs.peer_id());
+        match offer {
+            Ok(keyrings) => exchange.send(&Zeroizing::new(frame::encode(&keyrings))).await?,
+            Err(denied) => {
+                let refused = if denied == Denied::Revoked { Refused::CutOff } else { Refused::WrongSecret };
+                exchange.refuse(&refused);
+                return Err(refused.into());
+            }
+        }
+        self.receive(&mut exchange).await
+    }
+
+    async fn receive(&self, exchange: &mut Exchange) -> Result<(), LinkError> {
+        let received = Zeroizing::new(exchange.receive(MAX_KEYRINGS_BYTES).await?);
+        let keyrings =
+            frame::decode(&received, MAX_KEYRINGS_BYTES).map_err(|_| LinkError::Misbehaved("malformed keyring"))?;
+        let mut state = self.state.lock().await;
+        state.keychain.receive(exchange.channel().theirs.peer_id(), keyrings, &mut random_secret);
+        Ok(self.commit(&mut state).await?)
+    }
+
+    async fn observe(&self, keychain: &mut Keychain) -> Result<PeerView, NodeGone> {
+        let view = self.node.keyring_peers().await?;
+        keychain.observe(&view.peers, |peer, secret, is_rotated| view.proves(peer, secret, is_rotated));
+        Ok(view)
+    }
+
+    async fn save(&self, keychain: &Keychain, saved: &mut Option<Zeroizing<Vec<u8>>>) -> io::Result<()> {
+        if let Some(content) = keychain.to_saved().filter(|content| Some(content) != saved.as_ref()) {
+            files::replace(self.config.state_dir.join(KEYRINGS_FILE), content.clone()).await?;
+            *saved = Some(content);
+        }
+        Ok(())
+    }
+
+    /// Saves and applies the keychain as far as it has changed. A full disk must not delay a revocation, and after a restart the node
+    /// would catch up again.
+    async fn commit(
+        &self,
+        State { keychain, saved, applied, outdated_files, has_save_failed }: &mut State,
+    ) -> Result<(), NodeGone> {
+        let failure = self.save(keychain, saved).await.err();
+        if let Some(error) = failure.as_ref().filter(|_| !*has_save_failed) {
+            tracing::error!(%error, "failed to save the rotated secret; it stays in use, and the write will be retried");
+        }
+        *has_save_failed = failure.is_some();
+        let update = KeyringUpdate {
+            secrets: keychain.secrets(),
+            enrollment: keychain.enrollment(),
+            statuses: keychain.statuses(),
+        };
+        let summary = Some((update.secrets.clone(), update.statuses.clone(), update.enrollment.revoked.len()));
+        if summary != *applied {
+            self.node.apply_keyrings(update).await?;
+            *applied = summary;
+            *outdated_files = secret_files::update(&self.config, keychain).await;
+        }
+        Ok(())
+    }
+
+    async fn names(&self, ids: impl IntoIterator<Item = PeerId>) -> Result<Vec<PeerName>, NodeGone> {
+        let ids = Vec::from_iter(ids);
+        let nicknames = self.node.nicknames(ids.clone()).await?;
+        Ok(ids.into_iter().zip(nicknames).map(|(id, nickname)| PeerName { id, nickname }).collect())
+    }
+}
+
+/// Chooses the peers to fetch a newer keyring from. Neighbours come first, so that a large mesh does not ask one node.
+#[derive(Default)]
+struct Sources {
+    behind_since: Option<Instant>,
+    asked: BTreeMap<PeerId, Instant>,
+}
+
+impl Sources {
+    fn next(&mut self, now: Instant, ahead: &[PeerId], view: &PeerView) -> Option<(PeerId, SocketAddr)> {
+        self.asked.retain(|_, at| now < *at + RETRY_INTERVAL);
+        self.behind_since = (!ahead.is_empty()).then(|| self.behind_since.unwrap_or(now));
+        let is_overdue = now >= self.behind_since? + RETRY_INTERVAL;
+        let candidates = || ahead.iter().copied().filter(|peer| !self.asked.contains_key(peer));
+        let neighbour = candidates().find_map(|peer| Some((peer, *view.neighbours.get(&peer)?)));
+        let (peer, address) = neighbour.or_else(|| {
+            let others = candidates().filter_map(|peer| Some((peer, view.endpoints.get(&peer)?)));
+            let others: Vec<_> =
+                others.flat_map(|(peer, endpoints)| endpoints.iter().map(move |at| (peer, *at))).collect();
+            others.get(crate::random::number() as usize % others.len().max(1)).copied().filter(|_| is_overdue)
+        })?;
+        self.asked.insert(peer, now);
+        Some((peer, address))
+    }
+}
+
+fn random_secret() -> [u8; 32] {
+    let mut random = [0; 32];
+    crate::random::fill(&mut random);
+    random
+}
+
+fn list(peers: &[PeerName]) -> String {
+    let named = peers.iter().take(MAX_NAMED).map(|peer| format!("{}({})", peer.id.short(), peer.nickname));
+    let rest = peers.len().checked_sub(MAX_NAMED).filter(|rest| *rest > 0).map(|rest| format!("{rest} more"));
+    named.chain(rest).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,98 @@
+//! Connects the keyrings to gossip: publishes this node's status, and shows the peers'.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use meshwork_credentials::keychain::Enrollment;
+use meshwork_credentials::status::{Peer, Presence, SecretStatus, SecretStatuses};
+use meshwork_identity::authenticator::{Membership, verify_member};
+use meshwork_identity::{PublicKey, Secret, Secrets};
+use meshwork_wire::PeerId;
+use meshwork_wire::cluster::{Affiliations, Authenticator};
+
+use super::{Mesh, OwnedStore, StoreWriter};
+
+pub(crate) struct StatusPublisher;
+
+impl OwnedStore for SecretStatuses {
+    type Writer = StatusPublisher;
+}
+
+/// What the event loop takes from the keyrings.
+pub(crate) struct KeyringUpdate {
+    pub(crate) secrets: Secrets,
+    pub(crate) enrollment: Enrollment,
+    pub(crate) statuses: Vec<SecretStatus>,
+}
+
+pub(crate) fn publish(now: Instant, mesh: &mut StoreWriter<'_, StatusPublisher>, statuses: Vec<SecretStatus>) {
+    if let Err(error) = mesh.put::<SecretStatuses>(now, &(), &statuses) {
+        tracing::error!(%error, "failed to publish the state of this node's secrets");
+    }
+}
+
+/// How a peer shows which secrets it holds.
+enum Evidence {
+    Authenticators(PublicKey, String, Vec<Authenticator>),
+    /// It is known only from disk. This node had admitted it to this cluster.
+    Admitted(String),
+}
+
+/// A snapshot of the peers.
+pub(crate) struct PeerView {
+    pub(crate) peers: Vec<Peer>,
+    /// The addresses of neighbours' control links.
+    pub(crate) neighbours: BTreeMap<PeerId, SocketAddr>,
+    pub(crate) endpoints: BTreeMap<PeerId, Vec<SocketAddr>>,
+    evidence: BTreeMap<PeerId, Evidence>,
+    secrets: Secrets,
+}
+
+impl PeerView {
+    pub(crate) fn new(mesh: &Mesh, neighbours: Vec<(PeerId, SocketAddr)>) -> Self {
+        let (gossip, mut peers, mut evidence, mut endpoints) =
+            (mesh.gossip(), Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let unless_removed = |id, state| if mesh.removals().contains(id) { Presence::Removed } else { state };
+        for member in gossip.members() {
+            let (id, Some((_, cluster))) = (member.id, mesh.claimed_names(member.id)) else { continue };
+            let state = unless_removed(id, if mesh.is_alive(id) { Presence::Alive } else { Presence::Offline });
+            peers.push(Peer { id, state, statuses: gossip.get::<SecretStatuses>(id, &()) });
+            endpoints.extend(mesh.record(id).map(|record| (id, record.endpoints.clone())));
+            let shown = gossip.get::<Affiliations>(id, &()).unwrap_or_default().vouchers;
+            evidence.insert(id, Evidence::Authenticators(member.public_key, cluster.to_owned(), shown));
+        }
+        for (id, known) in mesh.remembered() {
+            peers.push(Peer { id: *id, state: unless_removed(*id, Presence::Remembered), statuses: None });
+            evidence.insert(*id, Evidence::Admitted(known.cluster.clone()));
+        }
+        Self {
+            peers,
+            neighbours: neighbours.into_iter().collect(),
+            endpoints,
+            evidence,
+            secrets: mesh.trust().secrets().clone(),
+        }
+    }
+
+    /// Whether a peer holds `secret`. Without authenticators, it is taken to hold the configured secrets of its cluster.
+    pub(crate) fn proves(&self, peer: PeerId, secret: &Secret, is_rotated: bool) -> bool {
+        match self.evidence.get(&peer) {
+            Some(Evidence::Authenticators(key, cluster, shown)) => {
+                let only = Secrets::new(vec![secret.clone()]).expect("one secret is a valid list");
+                matches!(verify_member(&only, key, cluster, shown), Membership::Member(_))
+            }
+            Some(Evidence::Admitted(cluster)) if !is_rotated => {
+                let is_restricted = self.secrets.clusters().any(|restricted| restricted == cluster);
+                let is_accepted = self.secrets.by_key_id(secret.key_id()).is_some();
+                is_accepted && (!is_restricted || self.secrets.limit(secret.key_id()) == Some(cluster.as_str()))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a peer shows a secret that this node does not have.
+    pub(crate) fn has_other_secret(&self, peer: PeerId, is_known: impl Fn([u8; 4]) -> bool) -> bool {
+        matches!(self.evidence.get(&peer), Some(Evidence::Authenticators(.., shown)) if shown.iter().any(|one| !is_known(one.key_id)))
+    }
+}
