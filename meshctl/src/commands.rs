@@ -38,6 +38,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Peer { command: PeerCommand::Remove(arguments) } | Command::Rmpeer(arguments) => {
             done(arguments.peers.iter().try_for_each(|peer| remove::remove(global, &client, peer, arguments.force)))
         }
+        Command::Peer { command: PeerCommand::Revoke(arguments) } => crate::revoke::revoke(global, &client, arguments),
         Command::Clusters => show(global, &client, table::clusters),
         Command::Cluster { command: ClusterCommand::Remove { name } } => cluster::remove(global, &client, name),
         Command::Cluster { command: ClusterCommand::Admit { name } } => {

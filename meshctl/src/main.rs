@@ -27,6 +27,7 @@ mod remove;
 mod report;
 mod resolver;
 mod resource;
+mod revoke;
 mod rotation;
 mod secret;
 mod service;

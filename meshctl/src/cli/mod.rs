@@ -120,7 +120,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: ClusterCommand,
     },
-    /// Remove a dead peer, or force encryption to a peer
+    /// Remove or revoke a peer, or force encryption to a peer
     Peer {
         #[command(subcommand)]
         command: PeerCommand,
@@ -324,6 +324,12 @@ pub(crate) enum PeerCommand {
     /// the first failure.
     #[command(after_help = examples(&["peer remove node-3 --wait", "peer remove 31692e57"]))]
     Remove(RemoveArgs),
+    /// Disconnect a compromised peer for good, and rotate the secret without it
+    ///
+    /// Neither its identity nor the secrets on its disk will be accepted again. On Kubernetes, first remove the node's
+    /// access to the API server, or it can read the new secret.
+    #[command(after_help = examples(&["peer revoke node-3"]))]
+    Revoke(crate::revoke::RevokeArguments),
     /// Override the encryption mode for one peer
     #[command(subcommand)]
     Encryption(EncryptionCommand),

@@ -21,7 +21,7 @@ pub enum ClusterError {
     Own(String),
     /// A peer of the cluster holds a mesh secret.
     #[error(
-        "cannot remove {cluster}: {member} has a mesh-wide secret; rotate the secret of all other clusters (`meshctl \
+        "cannot remove {cluster}: {member} has a mesh-wide secret; revoke its nodes with `meshctl peer revoke`, or rotate the secret of all other clusters (`meshctl \
          secret generate`, see docs/operations/secret-rotation.md) and give this cluster its own (--cluster-secret \
          {cluster}=FILE on the others)"
     )]

@@ -277,7 +277,7 @@ fn tokens_work_in_a_mixed_mesh_and_rotation_names_the_released_nodes() {
     let mut shell = meshwork_lab::administer(lab.host(2), "192.0.2.99", REDEEM, &[&mixed_token(&lab)]).unwrap();
     shell.wait_for("finished\n", DEADLINE).unwrap();
 
-    for command in [&["secret", "rotate"][..], &["secret", "rotate", "--wait"]] {
+    for command in [&["secret", "rotate"][..], &["peer", "revoke", "h3"]] {
         let refusal = current.meshctl(command).unwrap_err().to_string();
         assert!(refusal.contains("(h2)") && refusal.contains("upgrade"), "{refusal}");
         assert_eq!(refusal.contains("(h3)"), command[0] == "secret", "{refusal}");
