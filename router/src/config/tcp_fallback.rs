@@ -69,10 +69,6 @@ pub(crate) struct TcpConfig {
 }
 
 impl TcpSettings {
-    pub(crate) fn port(&self) -> Option<u16> {
-        self.tcp_listen.map(|address| address.port())
-    }
-
     /// `variable` reads the environment.
     pub(crate) fn resolve(&self, variable: impl Fn(&str) -> Option<String>) -> Result<TcpConfig, ConfigError> {
         if !self.tcp_advertise.is_empty() && self.tcp_listen.is_none() {

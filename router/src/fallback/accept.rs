@@ -5,8 +5,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
-use tokio::task::AbortHandle;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, yield_now};
 
 /// Beyond this, the oldest handshake is closed. Idle clients therefore cannot keep members out.
 const MAX_HANDSHAKES: usize = 128;
@@ -38,8 +38,37 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 pub(super) struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
 
 impl Handshakes {
+    /// Takes one connection, and returns what [`Self::start`] does. No `pause` follows a refusal, or one source could keep
+    /// the backlog full.
+    pub(super) async fn accept<Pause: Future<Output = ()>>(
+        &mut self,
+        listener: &TcpListener,
+        spawn: impl FnOnce(TcpStream, SocketAddr) -> AbortHandle,
+        pause: impl FnOnce() -> Pause,
+    ) -> bool {
+        let (socket, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept a TCP connection");
+                pause().await;
+                return false;
+            }
+        };
+        let mut is_spawned = false;
+        let is_rejected = self.start(from.ip(), || {
+            is_spawned = true;
+            spawn(socket, from)
+        });
+        if is_spawned {
+            pause().await
+        } else {
+            yield_now().await
+        }
+        is_rejected
+    }
+
     /// Calls `spawn` unless the source is at its limit. Returns whether a connection was refused or closed for room.
-    pub(super) fn start(&mut self, address: IpAddr, spawn: impl FnOnce() -> AbortHandle) -> bool {
+    fn start(&mut self, address: IpAddr, spawn: impl FnOnce() -> AbortHandle) -> bool {
         let source = match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
@@ -57,6 +86,23 @@ impl Handshakes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_started_handshake_delays_the_next_connection() {
+        let (listener, mut handshakes) = (bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap(), Handshakes::default());
+        for number in 0..MAX_HANDSHAKES_PER_SOURCE + 2 {
+            let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let mut has_paused = false;
+            let pause = || {
+                has_paused = true;
+                std::future::ready(())
+            };
+            let spawn = |_, _| tokio::spawn(std::future::pending::<()>()).abort_handle();
+            let is_rejected = handshakes.accept(&listener, spawn, pause).await;
+            let is_within_limit = number < MAX_HANDSHAKES_PER_SOURCE;
+            assert_eq!((has_paused, is_rejected), (is_within_limit, !is_within_limit));
+        }
+    }
 
     #[tokio::test]
     async fn a_source_is_limited_and_the_oldest_handshake_gives_way() {

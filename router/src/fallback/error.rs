@@ -20,8 +20,12 @@ pub(super) enum TcpError {
     Tls(Target, io::Error),
     #[error("{0} belongs to another node; check the member's --tcp-advertise")]
     OtherNode(Target),
+    /// This node's own finding.
     #[error("refused: {0}")]
     Refused(#[from] Refused),
+    /// The other end's claim. It is unauthenticated, and only for display.
+    #[error("refused: {0}")]
+    Rejected(Refused),
     #[error("the connection failed: {0}")]
     Io(io::Error),
     #[error("the peer closed the connection")]
@@ -32,6 +36,13 @@ pub(super) enum TcpError {
     Silent,
     #[error("closed by this node")]
     Closed,
+}
+
+impl TcpError {
+    /// Whether the other end proved in the TLS handshake that it has this node's key.
+    pub(super) fn is_own_identity(&self) -> bool {
+        matches!(self, Self::Refused(Refused::OwnIdentity))
+    }
 }
 
 /// Frames have lengths, so a missing TLS `close_notify` hides no truncation and is an ordinary close.

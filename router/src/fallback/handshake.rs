@@ -127,12 +127,12 @@ fn prepare(socket: TcpStream) -> io::Result<BufReader<TcpStream>> {
 }
 
 /// Returns the acceptor's proof, or its refusal.
-pub(super) fn parse_reply(reply: &[u8]) -> Result<&[u8], Refused> {
+pub(super) fn parse_reply(reply: &[u8]) -> Result<&[u8], TcpError> {
     match reply.split_first() {
         Some((&ADMITTED, answer)) => Ok(answer),
         other => {
             let refused = other.and_then(|(code, _)| Refused::from_code((*code).into()));
-            Err(refused.unwrap_or(Refused::Malformed("unknown status")))
+            Err(refused.map_or(Refused::Malformed("unknown status").into(), TcpError::Rejected))
         }
     }
 }
@@ -151,4 +151,17 @@ async fn write_message(connection: &mut (impl AsyncWrite + Unpin), message: &[u8
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     connection.write_all(&[&length.to_be_bytes()[..], message].concat()).await?;
     connection.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_reply_makes_a_target_count_as_this_node() {
+        assert!((1..=u8::MAX).all(|status| !parse_reply(&[status]).unwrap_err().is_own_identity()));
+        let claim = [Refused::OwnIdentity.code().try_into().unwrap()];
+        assert!(matches!(parse_reply(&claim), Err(TcpError::Rejected(Refused::OwnIdentity))));
+        assert!(TcpError::from(Refused::OwnIdentity).is_own_identity());
+    }
 }

@@ -29,7 +29,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Direction;
-use meshwork_identity::admission::Refused;
 use meshwork_identity::{Identity, Secrets};
 use meshwork_tunnel::{StreamInput, Tunnel, is_stream_address, stream_address};
 use meshwork_wire::PeerId;
@@ -76,6 +75,7 @@ pub(crate) struct Fallback {
     worker: Option<Worker>,
     /// Why this node does not listen or dial.
     fault: Option<String>,
+    is_listening: bool,
     listeners: Listeners,
     planner: Planner,
     outbound: BTreeMap<PeerId, Usage>,
@@ -103,6 +103,7 @@ impl Fallback {
             changed: Arc::default(),
             worker: None,
             fault: None,
+            is_listening: false,
             listeners: Listeners::load(mesh),
             planner: Planner::default(),
             outbound: BTreeMap::new(),
@@ -141,24 +142,29 @@ impl Fallback {
         self.worker.iter().for_each(|worker| worker.set_secrets(secrets.clone()));
     }
 
-    /// Closes the listener and all connections.
-    pub(crate) fn stop(&mut self) {
-        self.worker = None;
+    /// The listener's address, once it is bound.
+    pub(crate) fn listening(&self) -> Option<SocketAddr> {
+        self.config.listen.filter(|_| self.is_listening)
     }
 
-    /// Opens and closes connections, and moves control links. Returns whether [`Self::publish`] must be called.
+    /// Closes the listener and all connections.
+    pub(crate) fn stop(&mut self) {
+        (self.worker, self.is_listening) = (None, false);
+    }
+
+    /// Opens and closes connections, and moves control links. Returns whether the listener's state has changed.
     pub(crate) fn update(&mut self, now: Instant, mesh: &Mesh, peering: &mut Peering, tunnel: &Tunnel) -> bool {
         if self.updated_at.is_some_and(|at| now < at + MIN_INTERVAL) && self.poll_timeout().is_none_or(|at| now < at) {
             return false;
         }
         self.updated_at = Some(now);
-        let had_fault = self.fault.is_some();
+        let before = (self.is_listening, self.fault.is_some());
         if self.config.listen.is_some() {
             self.start_worker(mesh);
         }
         for report in self.worker.iter().flat_map(Worker::take_reports).collect::<Vec<_>>() {
             match report {
-                Report::Listening(result) => self.fault = result.err(),
+                Report::Listening(result) => (self.is_listening, self.fault) = (result.is_ok(), result.err()),
                 Report::Dialled(key, Ok(peer)) => self.planner.succeeded(now, &key, peer),
                 Report::Dialled(key, Err(error)) => self.dial_failed(now, peering, &key, &error),
             }
@@ -170,7 +176,7 @@ impl Fallback {
             self.move_links(now, peering, &live, tunnel);
             self.dial(now, mesh, peering, &live);
         }
-        had_fault != self.fault.is_some()
+        before != (self.is_listening, self.fault.is_some())
     }
 
     fn start_worker(&mut self, mesh: &Mesh) {
@@ -187,7 +193,9 @@ impl Fallback {
     }
 
     fn dial_failed(&mut self, now: Instant, peering: &mut Peering, key: &Key, error: &TcpError) {
-        if let (Key::Target(target), TcpError::Refused(Refused::OwnIdentity)) = (key, error) {
+        if let Key::Target(target) = key
+            && error.is_own_identity()
+        {
             peering.target_leads_to(now, target, self.identity.peer_id());
         }
         // Most peers have no listener, so a closed port says nothing beyond UDP's error.

@@ -143,14 +143,9 @@ impl Shared {
     async fn listen(self: Arc<Self>, address: SocketAddr) {
         let (listener, mut handshakes) = (self.bind(address).await, Handshakes::default());
         loop {
-            match listener.accept().await {
-                Ok((socket, from)) => {
-                    let spawn = || tokio::spawn(Arc::clone(&self).admit(socket, from)).abort_handle();
-                    self.rejected.fetch_add(handshakes.start(from.ip(), spawn).into(), Relaxed);
-                }
-                Err(error) => tracing::debug!(%error, "failed to accept a TCP connection"),
-            }
-            sleep(ACCEPT_INTERVAL).await;
+            let spawn = |socket, from| tokio::spawn(Arc::clone(&self).admit(socket, from)).abort_handle();
+            let is_rejected = handshakes.accept(&listener, spawn, || sleep(ACCEPT_INTERVAL)).await;
+            self.rejected.fetch_add(is_rejected.into(), Relaxed);
         }
     }
 

@@ -387,7 +387,10 @@ impl Node {
             self.handle_gossip_event(now, event);
         }
         self.peering.review(now, &mut self.mesh.link_driver());
-        self.dirty.record |= self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel);
+        if self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel) {
+            self.io.kernel.set_tcp_listener(self.fallback.listening());
+            (self.dirty.record, self.dirty.overlay) = (true, true);
+        }
         self.apply_peering_outputs();
         self.reconcile(now);
         self.deliver_group(now);

@@ -25,8 +25,9 @@ impl HostNetworks {
         Self { ranges: rules.iter().map(|rule| rule.range).collect(), latest: Arc::default() }
     }
 
-    /// Reads interface prefixes and gateways. The destinations of other routes do not count, because a DHCP server or a VPN
-    /// could then take any accepted range out of the tunnel.
+    /// Reads interface prefixes and gateways. The destinations of other routes do not count, so a pushed route takes nothing
+    /// out of the tunnel. An interface prefix does: a DHCP server, router or VPN that assigns one over an accepted range
+    /// removes both the route and the guard for those addresses.
     pub(crate) fn refresh(&self, netlink: &mut Netlink) -> meshwork_sys::Result<()> {
         if self.ranges.is_empty() {
             return Ok(());

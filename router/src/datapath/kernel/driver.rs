@@ -8,7 +8,7 @@
 //! and errors are also queued as [`KernelEvent`] for the node's event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -56,6 +56,7 @@ pub(super) enum Request {
     ProtectPolicy(bool),
     NodeTraffic(NodeTraffic),
     SubnetTraffic(SubnetTraffic),
+    TcpListener(Option<SocketAddr>),
     Stop,
 }
 
@@ -219,6 +220,11 @@ impl KernelDriver {
     /// Sets the subnet routes. They take effect with the next desired state.
     pub(crate) fn set_subnet_traffic(&self, traffic: SubnetTraffic) {
         self.request(Request::SubnetTraffic(traffic));
+    }
+
+    /// Sets the bound TCP listener that the host firewall must admit. It takes effect with the next desired state.
+    pub(crate) fn set_tcp_listener(&self, address: Option<SocketAddr>) {
+        self.request(Request::TcpListener(address));
     }
 
     /// Sets whether network policy must stay closed when the nftables ruleset is flushed.

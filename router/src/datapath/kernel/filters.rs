@@ -1,6 +1,7 @@
 //! The packet filtering state of the kernel thread: which guard rules are installed, and what depends on them.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use meshwork_sys::netlink::{Changes, Netlink, Transactions, firewall_generation};
@@ -23,6 +24,7 @@ pub(super) struct Filters {
     perimeter: Perimeter,
     interlock: PolicyInterlock,
     host_firewall: HostFirewall,
+    tcp_listener: Option<SocketAddr>,
     drops: PerimeterDrops,
 }
 
@@ -34,6 +36,7 @@ impl Filters {
             perimeter,
             interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
+            tcp_listener: None,
             drops: PerimeterDrops::default(),
         })
     }
@@ -45,6 +48,10 @@ impl Filters {
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
         let read = COUNTERS.into_iter().filter_map(|name| Some((name, *counters.get(name)?)));
         self.drops.lock().unwrap_or_else(PoisonError::into_inner).extend(read);
+    }
+
+    pub(super) fn set_tcp_listener(&mut self, address: Option<SocketAddr>) {
+        self.tcp_listener = address;
     }
 
     /// Returns whether the setting changed.
@@ -86,7 +93,7 @@ impl Filters {
             self.installed = script;
         }
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay, self.perimeter.tcp_port());
+        self.host_firewall.update(overlay, self.tcp_listener);
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }

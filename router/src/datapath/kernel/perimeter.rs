@@ -34,8 +34,6 @@ const MAX_RECORD_BYTES: usize = 64;
 pub(crate) struct Perimeter {
     allowed_sources: Vec<IpNet>,
     restrict_transit: bool,
-    /// The port of the TCP fallback's listener.
-    tcp_port: Option<u16>,
     /// For each entry of [`FORWARDING`], whether the host had it off.
     enabled_by_us: [bool; 2],
     /// Keeps `enabled_by_us` across restarts and purges. Like the sysctls, it is valid for one boot.
@@ -49,7 +47,6 @@ impl Perimeter {
         let mut perimeter = Self {
             allowed_sources: IpNet::aggregate(&settings.allow_source),
             restrict_transit: settings.host_forwarding == HostForwarding::Auto,
-            tcp_port: settings.tcp.port(),
             enabled_by_us: recorded
                 .filter(|(id, _)| *id == boot::id().ok())
                 .map(|(_, by_us)| by_us)
@@ -58,10 +55,6 @@ impl Perimeter {
         };
         perimeter.observe_forwarding();
         perimeter
-    }
-
-    pub(super) fn tcp_port(&self) -> Option<u16> {
-        self.tcp_port
     }
 
     /// Records the families in which forwarding is off and about to be enabled by `meshd`.

@@ -51,9 +51,10 @@ fn render(rule: &Accept) -> String {
     };
     let destination = rule.destination.map(|prefix| {
         let family = if prefix.addr().is_ipv4() { "ip" } else { "ip6" };
-        match prefix.prefix_len() == prefix.max_prefix_len() {
-            true => format!(" {family} daddr {}", prefix.addr()),
-            false => format!(" {family} daddr {prefix}"),
+        match prefix.prefix_len() {
+            0 => format!(" meta nfproto {}", if prefix.addr().is_ipv4() { "ipv4" } else { "ipv6" }),
+            length if length == prefix.max_prefix_len() => format!(" {family} daddr {}", prefix.addr()),
+            _ => format!(" {family} daddr {prefix}"),
         }
     });
     let port = rule.port.map(|(protocol, port)| format!(" {protocol} dport {port}"));

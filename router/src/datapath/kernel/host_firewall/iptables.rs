@@ -95,7 +95,8 @@ fn unconditional_target(rule: &str) -> Option<String> {
 
 /// A rule exactly as `iptables-save` prints it, so that the two can be compared.
 fn render(rule: &Accept) -> String {
-    let destination = rule.destination.map(|prefix| format!("-d {prefix} ")).unwrap_or_default();
+    let destination = rule.destination.filter(|prefix| prefix.prefix_len() > 0);
+    let destination = destination.map(|prefix| format!("-d {prefix} ")).unwrap_or_default();
     let port = rule.port.map(|(name, port)| format!("-p {name} -m {name} --dport {port} ")).unwrap_or_default();
     match rule.interfaces {
         Interfaces::In(prefix) => format!("{destination}-i {prefix}+ {port}-j ACCEPT"),
@@ -158,6 +159,22 @@ mod tests {
             ("ACCEPT", "-A FORWARD -m comment --comment last -j a\n-A a -g b\n-A b -j LOG\n-A b -j DROP", "1"),
         ] {
             assert_eq!(jump(policy, rules).as_deref(), Some(position), "{rules}");
+        }
+    }
+
+    #[test]
+    fn the_tcp_port_is_opened_only_for_the_listening_address() {
+        for (address, expected) in [
+            ("[::]:443", [Some(""), Some("")]),
+            ("0.0.0.0:443", [Some(""), None]),
+            ("192.0.2.1:443", [Some("-d 192.0.2.1/32 "), None]),
+            ("[2001:db8::1]:443", [None, Some("-d 2001:db8::1/128 ")]),
+        ] {
+            let rules = [Accept::tcp_listener(address.parse().unwrap())];
+            let added =
+                [false, true].map(|ipv6| plan("*filter\n:INPUT DROP [0:0]\nCOMMIT\n", &rules, ipv6).get(1).cloned());
+            let rule = |destination| format!("-A MESHWORK-INPUT {destination}-p tcp -m tcp --dport 443 -j ACCEPT");
+            assert_eq!(added, expected.map(|destination| destination.map(rule)), "{address}");
         }
     }
 

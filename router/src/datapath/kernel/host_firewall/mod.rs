@@ -10,6 +10,7 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::thread::{self, JoinHandle};
@@ -136,8 +137,8 @@ impl HostFirewall {
         Ok(Self { enabled, sent: None, wake, thread: Some((sender, thread)) })
     }
 
-    pub(super) fn update(&mut self, overlay: &Overlay, tcp_port: Option<u16>) {
-        let all = || rules::required(overlay).into_iter().chain(tcp_port.map(Accept::tcp_listener)).collect();
+    pub(super) fn update(&mut self, overlay: &Overlay, tcp_listener: Option<SocketAddr>) {
+        let all = || rules::required(overlay).into_iter().chain(tcp_listener.map(Accept::tcp_listener)).collect();
         let rules = if self.enabled { all() } else { Vec::new() };
         if let Some((sender, _)) = self.thread.as_ref().filter(|_| self.sent.as_ref() != Some(&rules)) {
             // The receiver is gone once a disabled thread has cleaned up.

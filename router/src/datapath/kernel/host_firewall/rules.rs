@@ -1,6 +1,6 @@
 //! The traffic that a host firewall has to accept, independent of its syntax.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
@@ -45,8 +45,14 @@ impl Accept {
         Self { hook, interfaces, destination: None, port: None }
     }
 
-    pub(super) fn tcp_listener(port: u16) -> Self {
-        Self { port: Some(("tcp", port)), ..Self::all(INPUT, Interfaces::Any) }
+    /// `[::]` listens in both families, and `0.0.0.0` only in IPv4.
+    pub(super) fn tcp_listener(address: SocketAddr) -> Self {
+        let destination = match address.ip().to_canonical() {
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => None,
+            any @ IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some(IpNet::new_assert(any, 0)),
+            specific => Some(specific.into()),
+        };
+        Self { destination, port: Some(("tcp", address.port())), ..Self::all(INPUT, Interfaces::Any) }
     }
 
     fn input(prefix: &'static str, destination: IpNet) -> Self {

@@ -6,7 +6,9 @@ use ipnet::IpNet;
 
 use super::SubnetTraffic;
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::guard::{CLEAR_BLOCKED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, insert, rule};
+use crate::datapath::kernel::guard::{
+    CLEAR_BLOCKED, CLEAR_REFUSED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, insert, rule,
+};
 use crate::datapath::kernel::perimeter::{FROM_OUTSIDE, OUTSIDE_SOURCE};
 use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
 
@@ -36,6 +38,7 @@ pub(in crate::datapath::kernel) fn append(
 ) {
     for accepted in by_family(&traffic.accepted) {
         guard(script, overlay, traffic, &accepted);
+        drop_spoofed(script, overlay, traffic, &accepted);
         enter_tunnel(script, overlay, &accepted);
     }
     for advertised in by_family(&traffic.advertised) {
@@ -58,6 +61,24 @@ fn guard(script: &mut String, overlay: &Overlay, traffic: &SubnetTraffic, Networ
     // its probes, the tunnel sends from the main port.
     for port in &traffic.ports.spread {
         insert(script, "guard", &format!("oifname {TUN_NAME:?} meta iif 0 udp sport {port} {ip} daddr {set} drop"));
+    }
+}
+
+/// Only the tunnel authenticates a subnet's addresses. A peer or a router may have one too, so the mesh's own ports and ICMP
+/// errors pass. The rules are in the input and forward hooks, because `sources` runs before connection tracking.
+fn drop_spoofed(script: &mut String, overlay: &Overlay, traffic: &SubnetTraffic, Networks { ip, set, .. }: &Networks) {
+    let outside = OverlayDevices::new(overlay.clear.is_some()).except("iifname");
+    let vxlan = overlay.clear.as_ref().map(|vxlan| format!(", {}", vxlan.port)).unwrap_or_default();
+    let other_ports = format!("udp dport != {{ {}{vxlan} }}", traffic.ports.listen);
+    // By number, because containers may lack /etc/protocols.
+    let icmp = if *ip == "ip" { 1 } else { 58 };
+    // Neighbour discovery is untracked, and passes too.
+    let unrelated_icmp = format!("meta l4proto {icmp} ct state new,established,invalid");
+    let other_protocols = format!("meta l4proto != {{ {icmp}, 17 }}");
+    for (chain, udp) in [("hide", other_ports.as_str()), (FROM_OUTSIDE, "meta l4proto 17")] {
+        for packets in [udp, &unrelated_icmp, &other_protocols] {
+            insert(script, chain, &format!("{outside} {ip} saddr {set} {packets} counter name {CLEAR_BLOCKED} drop"));
+        }
     }
 }
 
@@ -84,6 +105,11 @@ fn forward(script: &mut String, overlay: &Overlay, keeps_source: bool, Networks 
     let translation = if keeps_source { &keep } else { "masquerade fully-random" };
     let leaving = devices.except("oifname");
     rule(script, KEEP_SOURCE, &format!("iifname {TUN_NAME:?} {leaving} {ip} daddr {set} {translation}"));
+    if let Some(vxlan) = &overlay.clear {
+        // After masquerading, peers would accept the packet as this host's own VXLAN traffic.
+        let to_vxlan = format!("iifname {TUN_NAME:?} {ip} daddr {set} udp dport {}", vxlan.port);
+        insert(script, FROM_OUTSIDE, &format!("{to_vxlan} counter name {CLEAR_REFUSED} drop"));
+    }
     // Policy on the pod's node needs the client's address. Service traffic gets SNAT, since that node may not accept the route.
     let direct = format!("{ip} saddr {set} ct original {ip} daddr @overlay{family}");
     rule(script, KEEP_SOURCE, &format!("oifname {TUN_NAME:?} meta iif != 0 {direct} {keep}"));

@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use meshwork_api::model::{AdvertiserState, PathKind, Paths, RouteState, SubnetRoutes};
 use meshwork_lab::{Host, Lab, Namespace, Ping, Pod};
 
 use super::{
-    AROUND_LAN, LAN, SECRET, SERVER, assert_blocked, dropped, kernel_objects, new_namespace, on_lan,
+    AROUND_LAN, LAN, SECRET, SERVER, arrives, assert_blocked, dropped, kernel_objects, new_namespace, on_lan,
     route_pods_through, routes, sh, start, wait_for_active, wait_for_echo, wait_for_reason,
 };
 use crate::support::{finish_capture, wait_for_ping, wait_until, wait_until_healthy};
@@ -32,6 +32,7 @@ fn a_subnet_is_reachable_only_as_both_sides_configured() {
     for client in [pod.namespace(), h1.namespace(), &outsider] {
         wait_for_echo(client, lan, &on_lan(2));
     }
+    accepted_sources_need_the_tunnel(&outsider, h1, &pod);
     transfers_full_segments(&pod, &server);
     [h1, h2].into_iter().for_each(|host| drop(wait_until_healthy(host)));
     routes_are_listed(h1, h4);
@@ -48,7 +49,7 @@ fn a_subnet_is_reachable_only_as_both_sides_configured() {
 
     // A route does not publish the advertiser's own services.
     assert_blocked(pod.namespace(), (h2.namespace(), &on_lan(2)));
-    assert!(on_lan(2).into_iter().all(|address| pod.ping(address).unwrap().received == 1));
+    wait_until("pings", || on_lan(2).into_iter().all(|address| pod.ping(address).unwrap().received == 1));
     h2.meshctl(&["expose"]).unwrap();
     wait_for_echo(pod.namespace(), (h2.namespace(), &on_lan(2)), pod.addresses());
     h2.meshctl(&["hide"]).unwrap();
@@ -84,6 +85,20 @@ fn outsider(host: &Host) -> Namespace {
     sh(host.namespace(), &format!("ip link add out type veth peer out netns {}; {}", outsider.name(), configure(1)));
     sh(&outsider, &format!("{}; ip route add default via 172.31.0.1; ip route add default via fd98::1", configure(2)));
     outsider
+}
+
+/// The exposed host and its pod hear the outsider, unless it sends from an accepted range.
+fn accepted_sources_need_the_tunnel(outsider: &Namespace, host: &Host, pod: &Pod) {
+    sh(host.namespace(), "for link in all out; do echo 0 > /proc/sys/net/ipv4/conf/$link/rp_filter; done");
+    sh(outsider, "ip address add 172.30.1.77/32 dev out; ip address add fd99:1::77/128 dev out nodad");
+    let families = [["172.31.0.2", "172.31.0.1"], ["fd98::2", "fd98::1"]];
+    for ((addresses, spoofed), of_pod) in families.into_iter().zip(on_lan(77)).zip(pod.addresses()) {
+        let [own, of_host] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
+        for target in [(host.namespace(), of_host), (pod.namespace(), *of_pod)] {
+            wait_until("a datagram from the outsider", || arrives((outsider, own), target, 0));
+            assert!(!arrives((outsider, spoofed), target, 0), "{spoofed} reached {}", target.1);
+        }
+    }
 }
 
 fn transfers_full_segments(pod: &Pod, server: &Namespace) {
@@ -133,7 +148,10 @@ fn policy_applies(host: &Host, pod: &Pod, server: &Namespace) {
     let (lan, target) = ((server, &on_lan(SERVER)[..]), (pod.namespace(), pod.addresses()));
     allow(SERVER, 98);
     let _controller = host.start_policy_controller(&["--policies", directory.to_str().unwrap()]).unwrap();
-    wait_until("the ingress rule", || Ping::to(pod.addresses()[0]).run(server).unwrap().received == 0);
+    // A single ping can also be lost to load.
+    wait_until("the ingress rule", || {
+        pod.addresses().iter().all(|address| Ping::to(*address).run(server).unwrap().received == 0)
+    });
     wait_for_echo(pod.namespace(), lan, &on_lan(2));
     assert_blocked(server, target);
     allow(98, SERVER);

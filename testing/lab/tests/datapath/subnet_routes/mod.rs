@@ -106,6 +106,15 @@ fn wait_for_echo(client: &Namespace, (server, addresses): (&Namespace, &[IpAddr]
     }
 }
 
+/// Whether a datagram from the client's address arrives at the server's address and port.
+fn arrives((client, source): (&Namespace, IpAddr), (server, address): (&Namespace, IpAddr), port: u16) -> bool {
+    let sender = client.run(|| UdpSocket::bind((source, 0))).unwrap().unwrap();
+    let receiver = server.run(|| UdpSocket::bind((address, port))).unwrap().unwrap();
+    receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
+    sender.send_to(SECRET, receiver.local_addr().unwrap()).unwrap();
+    receiver.recv(&mut [0; 64]).is_ok()
+}
+
 /// Asserts that the server receives nothing, in either family.
 #[track_caller]
 fn assert_blocked(client: &Namespace, (server, addresses): (&Namespace, &[IpAddr])) {

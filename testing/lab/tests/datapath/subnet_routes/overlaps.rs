@@ -4,11 +4,15 @@ use std::net::IpAddr;
 
 use meshwork_lab::Lab;
 
-use super::{AROUND_LAN, LAN, SERVER, assert_blocked, dropped, on_lan, sh, start, wait_for_echo, wait_for_reason};
+use super::{
+    AROUND_LAN, LAN, SERVER, arrives, assert_blocked, dropped, on_lan, sh, start, wait_for_echo, wait_for_reason,
+};
 use crate::support::{wait_for_direct_paths, wait_for_ping, wait_until};
 
 /// The lab's underlay.
 const UNDERLAY: &str = "198.18.0.0/24,fd00:6c61:62::/48";
+
+const VXLAN_PORT: u16 = 6784;
 
 #[test]
 fn overlaps_are_reported_and_capture_neither_the_mesh_nor_the_host() {
@@ -17,8 +21,8 @@ fn overlaps_are_reported_and_capture_neither_the_mesh_nor_the_host() {
     let builder =
         builder.flags(1, &["--accept-route", AROUND_LAN, "--accept-route", &wide, "--accept-route", "192.0.2.0/24"]);
     // h1 does not know h2's Service range, and so sends h2 packets that it must not forward.
-    let builder =
-        builder.flags(2, &["--advertise-route", LAN, "--advertise-route", &wide, "--service-range", "172.30.1.128/26"]);
+    let advertiser = ["--advertise-route", LAN, "--advertise-route", &wide, "--service-range", "172.30.1.128/26"];
+    let builder = builder.flags(2, &[&advertiser[..], &["--encryption", "off"]].concat());
     let (lab, server) = start(builder.flags(3, &["--advertise-route", "172.30.1.64/27"]), &[2, 3]);
     let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
     let [pod, other] = [h1, h3].map(|host| host.pod("a").unwrap());
@@ -34,6 +38,16 @@ fn overlaps_are_reported_and_capture_neither_the_mesh_nor_the_host() {
     }
     wait_for_reason(h2, "the advertised route 172.30.1.0/24 overlaps the Service range 172.30.1.128/26");
     println!("{}", h1.meshctl(&["routes"]).unwrap());
+
+    // h2 allows VXLAN, so it must not lend its address to packets for that port. h1 does not, and lets them through.
+    for (source, address) in pod.addresses().iter().zip(on_lan(SERVER)) {
+        let reaches = |port| arrives((pod.namespace(), *source), (&server, address), port);
+        wait_until("a datagram to another port", || reaches(VXLAN_PORT + 1));
+        assert!(!reaches(VXLAN_PORT), "{address}");
+    }
+    wait_until("drops on the advertiser", || {
+        !sh(h2.namespace(), "nft list counter inet meshwork clear_refused").contains("packets 0 ")
+    });
 
     // The mesh also forms again while the routes are in place.
     h1.kill().unwrap();

@@ -30,21 +30,29 @@ fn response(mut socket: TcpStream) -> Vec<u8> {
 /// h1 listens, h2 is a member without UDP, and h3 has neither UDP nor the secret.
 #[test]
 fn the_listener_admits_members_and_nothing_else() {
-    let builder = Lab::build("tcpport").unwrap().hosts(3).flags(1, &["--tcp-listen", "443"]);
+    let builder = Lab::build("tcpport").unwrap().hosts(3).flags(1, &["--tcp-listen", &address(1, 443)]);
     let lab = builder.secret(3, OTHER_SECRET).without_daemons().unwrap();
     let [relay, member, stranger] = [1, 2, 3].map(|number| lab.host(number));
     [2, 3].into_iter().for_each(|number| lab.set_udp_blocked(number, true).unwrap());
 
+    let deny = "iptables -P INPUT DROP; iptables -A INPUT -p udp -j ACCEPT; iptables -A INPUT -i lo -j ACCEPT";
+    relay.exec(["sh", "-ec", deny]).unwrap();
+    let firewall = || relay.exec(["iptables-save", "-t", "filter"]).unwrap();
     let occupant = relay.namespace().run(|| TcpListener::bind("0.0.0.0:443")).unwrap().unwrap();
     relay.start().unwrap();
     wait_for_reason(relay, "cannot listen on TCP");
     wait_on(relay, "the withdrawal of the listener", || fallback(relay).listeners.is_empty());
+    wait_on(relay, "rules in the host firewall", || firewall().contains("-A MESHWORK-INPUT"));
+    assert!(!firewall().contains("--dport 443"), "another program's port was opened");
     drop(occupant);
+    let rule = format!("-d {}/32 -p tcp -m tcp --dport 443 -j ACCEPT", relay.underlay()[0]);
+    wait_on(relay, "the listener's rule", || firewall().contains(&rule));
     wait_until_healthy(relay);
 
     stranger.start().unwrap();
     wait_for_reason(stranger, "mesh secret mismatch");
-    assert!(fallback(relay).connections.is_empty() && fallback(relay).rejected > 0);
+    wait_on(relay, "a rejection", || fallback(relay).rejected > 0);
+    assert!(fallback(relay).connections.is_empty());
     stranger.stop().unwrap();
 
     let bait = member.namespace().run(|| TcpListener::bind("0.0.0.0:8080")).unwrap().unwrap();

@@ -31,6 +31,7 @@ fn sites_without_udp_join_reach_everyone_and_survive_takeovers() {
     [3, 4].into_iter().for_each(|number| lab.set_udp_blocked(number, true).unwrap());
     [relay, plain].into_iter().for_each(|host| host.start().unwrap());
     wait_until_healthy(plain);
+    wait_on(relay, "the listener", || !fallback(relay).listeners.is_empty());
 
     let invitation = relay.meshctl(&["invite", "--secret-file", relay.secret().to_str().unwrap()]).unwrap();
     let members = Invitation::parse(&invitation).unwrap().members;
@@ -45,8 +46,8 @@ fn sites_without_udp_join_reach_everyone_and_survive_takeovers() {
     wait_for_pings(invited, &pods[2], &[&pods[0], &pods[1], &pods[3]]);
     wait_for_pings(configured, &pods[3], &[&pods[0], &pods[1]]);
     wait_until_healthy(invited);
-    assert_eq!(peers_over_tcp(invited).len(), 3);
-    assert!(peers_over_tcp(plain).is_empty());
+    wait_on(invited, "three paths over TCP", || peers_over_tcp(invited).len() == 3);
+    wait_on(plain, "paths over UDP only", || peers_over_tcp(plain).is_empty());
     let listens = |host: &Host| !host.exec(["ss", "-Hltn", "sport", "443"]).unwrap().is_empty();
     assert_eq!([relay, plain, invited].map(listens), [true, false, false]);
     for (command, expected) in [
@@ -55,11 +56,16 @@ fn sites_without_udp_join_reach_everyone_and_survive_takeovers() {
         ("connections", format!("tcp://{}", address(1, 443))),
         ("status", "TCPFallback: connected to".to_owned()),
     ] {
-        let text = invited.meshctl(&[command]).unwrap();
-        assert!(text.contains(&expected) && !text.contains("[100::"), "{text}");
+        wait_on(invited, &format!("{expected:?} in {command}"), || {
+            let text = invited.meshctl(&[command]).unwrap_or_default();
+            assert!(!text.contains("[100::"), "{text}");
+            text.contains(&expected)
+        });
     }
-    let metrics = relay.exec(["curl", "-sS", "http://127.0.0.1:6782/metrics"]).unwrap();
-    assert!(metrics.contains("meshwork_tcp_fallback_connections{direction=\"inbound\"} 2"), "{metrics}");
+    wait_on(relay, "two connections in the metrics", || {
+        let metrics = relay.exec(["curl", "-sS", "http://127.0.0.1:6782/metrics"]).unwrap();
+        metrics.contains("meshwork_tcp_fallback_connections{direction=\"inbound\"} 2")
+    });
 
     let stream = Stream::begin(&pods[2], &pods[3], pods[3].ipv4().unwrap()).unwrap();
     for (host, flags) in [(relay, &[][..]), (invited, &peers)] {
@@ -86,13 +92,13 @@ fn traffic_moves_to_tcp_between_relays_and_back_to_udp() {
         took_within(what, started.elapsed(), TARGET);
     };
     wait_for_pings(host, &near, &[&far]);
-    assert!(peers_over_tcp(host).is_empty());
+    wait_on(host, "paths over UDP only", || peers_over_tcp(host).is_empty());
     wait_on(host, "both listeners", || fallback(host).listeners.len() == 2);
 
     lab.set_udp_blocked(4, true).unwrap();
     recovers("traffic moved to TCP");
     wait_on(host, "links to both relays", || links_over_tcp(host) == 2);
-    assert!(peers_over_tcp(host).contains(&"h3".to_owned()));
+    wait_on(host, "a path to h3 over TCP", || peers_over_tcp(host).contains(&"h3".to_owned()));
 
     let connections = || fallback(host).connections.len();
     let ports = || host.exec(["ss", "-Htn", "state", "established", "dport", "8443"]).unwrap().lines().count();
@@ -118,5 +124,5 @@ fn traffic_moves_to_tcp_between_relays_and_back_to_udp() {
     });
     took_within("traffic returned to UDP", started.elapsed(), TARGET);
     wait_on(host, "the end of the connections", || connections() == 0);
-    assert!(can_ping(&near, &far));
+    wait_for_pings(host, &near, &[&far]);
 }
