@@ -23,6 +23,12 @@ pub(crate) fn revoke(global: &Global, client: &Client, arguments: &RevokeArgumen
             "meshctl: warning: this node cannot replace all secrets of {peers}; also revoke from a node of the same cluster"
         );
     }
+    if !started.dropped.is_empty() {
+        let peers = names(&started.dropped);
+        eprintln!(
+            "meshctl: warning: also withheld the new secret from members that are not in `meshctl peers`: {peers}; those that are yours need a new token"
+        );
+    }
     let is_complete = rotation::status(global, client, true)?;
     let ids: Vec<String> = started.revoked.iter().map(|peer| peer.id.short()).collect();
     eprintln!(

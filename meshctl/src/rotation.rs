@@ -19,7 +19,7 @@ const MAX_NAMED: usize = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct RotateArguments {
-    /// Proceed although nodes of an older release will be cut off until they are upgraded
+    /// Proceed although nodes of an older or unknown release may be cut off
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -84,7 +84,7 @@ fn describe(rotation: &Rotation) -> String {
         format!("Rotation: {}", summary(rotation)),
     ];
     if !rotation.offline.is_empty() {
-        lines.push(format!("Offline:  {} (will catch up on return)", names(&rotation.offline)));
+        lines.push(format!("Offline:  {} (will catch up on return, unless too old)", names(&rotation.offline)));
     }
     if !rotation.revoked.is_empty() {
         lines.push(format!("Revoked:  {}", names(&rotation.revoked)));

@@ -53,6 +53,10 @@ pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> a
             }
             let request = TokenRequest { ttl_s: *ttl, uses: *uses, cluster: cluster.clone(), addresses };
             let created: CreatedToken = client.post("/v1/tokens", &request)?;
+            match cluster.as_ref().filter(|_| created.info.restricted) {
+                Some(name) => eprintln!("meshctl: the token grants only the secret of cluster {name}"),
+                None => eprintln!("meshctl: the token grants this node's mesh secret and all of its cluster secrets"),
+            }
             print(global.output, &created, |created, _| format!("{}\n", created.token))
         }
         TokenCommand::List => print(global.output, &client.get::<Tokens>("/v1/tokens")?, table::tokens),

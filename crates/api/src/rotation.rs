@@ -12,7 +12,7 @@ pub struct RotationRequest {
     /// Peers that must not get the new secret, by nickname, ID or Kubernetes Node UID.
     #[serde(default)]
     pub revoke: Vec<String>,
-    /// Proceed although nodes of an older release will be cut off until they are upgraded.
+    /// Proceed although nodes of an older or unknown release may be cut off.
     #[serde(default)]
     pub force: bool,
 }
@@ -25,6 +25,9 @@ pub struct RotationStarted {
     pub revoked: Vec<PeerName>,
     /// Those that also hold a secret which this node does not have, and so cannot replace.
     pub with_other_secrets: Vec<PeerName>,
+    /// Members that do not get the new secret either, because they are not in this node's list of peers.
+    #[serde(default)]
+    pub dropped: Vec<PeerName>,
 }
 
 /// `GET /v1/secret`

@@ -2,6 +2,7 @@
 
 mod files;
 mod joiner;
+mod pools;
 mod rotation;
 mod secret_files;
 mod tokens;
@@ -12,16 +13,14 @@ use std::time::Duration;
 use meshwork_api::credentials::SharedSecret;
 use meshwork_credentials::message::{Hello, MAX_HELLO};
 use meshwork_wire::frame;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 pub use self::joiner::redeem_token;
+use self::pools::{Kind, Pools};
 pub(crate) use self::rotation::{RotationError, Rotator, load_keychain};
 pub(crate) use self::tokens::{RedeemToken, RevokeToken, TokenFailure, Tokens};
 use crate::peering::control::{Exchange, ExchangeEvent, LinkError};
-
-/// Exchanges in progress. Further ones are closed, and their clients retry.
-const MAX_EXCHANGES: usize = 32;
 
 /// Covers a request to a token's issuer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,16 +58,24 @@ impl Credentials {
 
     async fn serve(self: Arc<Self>, mut events: mpsc::Receiver<ExchangeEvent>) {
         self.tokens.publish_saved().await;
-        let slots = Arc::new(Semaphore::new(MAX_EXCHANGES));
+        let mut pools = Pools::default();
         while let Some(event) = events.recv().await {
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
+            let kind = match &event {
+                ExchangeEvent::Inbound(exchange, hello) => match frame::decode(hello, MAX_HELLO) {
+                    Ok(Hello::Sync) => Kind::Sync(exchange.channel().theirs.peer_id()),
+                    // A malformed request fails at once.
+                    Ok(Hello::Join { .. }) | Err(_) => Kind::Join,
+                },
+                ExchangeEvent::SecretMismatch(_) => Kind::Dial,
+            };
+            let Some(permit) = pools.acquire(kind) else { continue };
             let credentials = Arc::clone(&self);
             tokio::spawn(async move {
                 let result = timeout(EXCHANGE_TIMEOUT, credentials.handle(event)).await;
                 if let Err(error) = result.unwrap_or(Err(LinkError::Slow)) {
                     tracing::debug!(%error, "a credential exchange failed");
                 }
-                drop(slot);
+                drop(permit);
             });
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::credentials::SharedSecret;
 use meshwork_api::model::{API_VERSION, PeerName};
 use meshwork_api::rotation::{Rotation, RotationPhase, RotationRequest, RotationStarted};
-use meshwork_credentials::keychain::{Denied, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES};
+use meshwork_credentials::keychain::{Denied, HOLDERS_FILE, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES};
 use meshwork_credentials::message::Hello;
 use meshwork_credentials::status::{Phase, Presence, SecretStatus};
 use meshwork_identity::Secrets;
@@ -23,6 +23,7 @@ use zeroize::Zeroizing;
 use super::{EXCHANGE_TIMEOUT, files, secret_files};
 use crate::config::Config;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
+use crate::membership::names::find_id;
 use crate::node::{NameError, NodeGone, NodeHandle};
 use crate::peering::control::dialer::TargetKey;
 use crate::peering::control::{Exchange, ExchangeDialer, LinkError};
@@ -47,8 +48,8 @@ pub(crate) enum RotationError {
     #[error("cannot revoke more than {MAX_REVOKED} peers at once; use several commands")]
     TooMany,
     #[error(
-        "cannot rotate the secret: the release on {0} cannot take part; upgrade or remove those nodes, or use --force \
-         to cut them off until they are upgraded"
+        "cannot rotate the secret: the release on {0} cannot take part or is unknown; start, upgrade or remove those \
+         nodes, or use --force, after which they may need an upgrade or a new token"
     )]
     TooOld(String),
     #[error("cannot rotate the secret, so nothing was changed: {0}; free some space or use another node")]
@@ -68,15 +69,24 @@ pub(crate) fn load_keychain(config: &Config, me: PeerId, configured: &Secrets) -
     let path = config.state_dir.join(KEYRINGS_FILE);
     let failed = |source| StateError::Io { path: path.clone(), source };
     let saved = files::read(&path, MAX_KEYRINGS_BYTES).map_err(failed)?;
-    Keychain::restore(me, configured, saved.as_deref().map(Vec::as_slice)).map_err(|error| {
+    let mut keychain = Keychain::restore(me, configured, saved.as_deref().map(Vec::as_slice)).map_err(|error| {
         let remedy = "restore it, or delete it to get the keyrings from peers again";
         failed(io::Error::other(format!("{error}; {remedy}")))
-    })
+    })?;
+    let path = config.state_dir.join(HOLDERS_FILE);
+    let restored = files::read(&path, MAX_KEYRINGS_BYTES)
+        .and_then(|saved| saved.map_or(Ok(()), |saved| keychain.restore_holders(&saved).map_err(io::Error::other)));
+    if let Err(error) = restored {
+        tracing::warn!(%error, path = %path.display(), "failed to load the holders of the secrets; peers must prove them again");
+    }
+    Ok(keychain)
 }
 
 struct State {
     keychain: Keychain,
     saved: Option<Zeroizing<Vec<u8>>>,
+    /// What [`HOLDERS_FILE`] contains.
+    holders: Vec<u8>,
     /// What the event loop has: the secrets, the statuses and the number of revoked identities.
     applied: Option<(Secrets, Vec<SecretStatus>, usize)>,
     outdated_files: Vec<String>,
@@ -93,8 +103,9 @@ pub(crate) struct Rotator {
 
 impl Rotator {
     pub(crate) fn new(config: Arc<Config>, node: NodeHandle, dialer: ExchangeDialer, keychain: Keychain) -> Self {
-        let saved = keychain.to_saved();
-        let state = State { keychain, saved, applied: None, outdated_files: Vec::new(), has_save_failed: false };
+        let (saved, holders) = (keychain.to_saved(), keychain.holders());
+        let state =
+            State { keychain, saved, holders, applied: None, outdated_files: Vec::new(), has_save_failed: false };
         Self { config, node, dialer, state: Mutex::new(state) }
     }
 
@@ -116,37 +127,40 @@ impl Rotator {
         if request.revoke.len() > MAX_REVOKED {
             return Err(RotationError::TooMany);
         }
-        let mut revoked = Vec::new();
+        let mut state = self.state.lock().await;
+        let view = self.observe(&mut state).await?;
+        let (members, mut revoked) = (state.keychain.progress(&view.peers).members, Vec::new());
         for name in request.revoke {
-            revoked.push(self.node.find_peer(name).await??);
+            revoked.push(match self.node.find_peer(name).await? {
+                Err(NameError::Unknown(name)) => PeerName { id: find_id(&members, &name)?, nickname: String::new() },
+                found => found?,
+            });
         }
         let ids: Vec<PeerId> = revoked.iter().map(|peer| peer.id).collect();
         if ids.contains(&self.dialer.peer_id()) {
             return Err(RotationError::Oneself);
         }
-        let mut state = self.state.lock().await;
-        let view = self.observe(&mut state.keychain).await?;
         let too_old = self.names(state.keychain.too_old(&view.peers, &ids)).await?;
         if !too_old.is_empty() && !request.force {
             return Err(RotationError::TooOld(list(&too_old)));
         }
         let mut keychain = state.keychain.clone();
-        keychain.rotate(&ids, &mut random_secret);
+        let dropped = self.names(keychain.rotate(&view.peers, &ids, &mut random_secret)).await?;
         self.save(&keychain, &mut state.saved).await?;
         let known: Vec<_> = keychain.newest().into_iter().flat_map(|shared| shared.replaces).collect();
         let accepted = keychain.secrets();
         state.keychain = keychain;
-        tracing::warn!(revoked = list(&revoked), "started a secret rotation");
+        tracing::warn!(revoked = list(&revoked), dropped = list(&dropped), "started a secret rotation");
         self.commit(&mut state).await?;
         let is_known = |key_id| known.contains(&key_id) || accepted.by_key_id(key_id).is_some();
         let with_other_secrets =
             revoked.iter().filter(|peer| view.has_other_secret(peer.id, is_known)).cloned().collect();
-        Ok(RotationStarted { revoked, with_other_secrets })
+        Ok(RotationStarted { revoked, with_other_secrets, dropped })
     }
 
     pub(crate) async fn status(&self) -> Result<Rotation, NodeGone> {
         let mut state = self.state.lock().await;
-        let view = self.observe(&mut state.keychain).await?;
+        let view = self.observe(&mut state).await?;
         let progress = state.keychain.progress(&view.peers);
         let key_id = state.keychain.statuses().into_iter().flat_map(|status| status.lineage).next();
         Ok(Rotation {
@@ -171,7 +185,7 @@ impl Rotator {
         let (changed, mut sources) = (self.node.watch_keyring_peers().await?, Sources::default());
         loop {
             let mut state = self.state.lock().await;
-            let view = self.observe(&mut state.keychain).await?;
+            let view = self.observe(&mut state).await?;
             state.keychain.advance(Instant::now(), &view.peers);
             self.commit(&mut state).await?;
             let ahead =
@@ -206,7 +220,10 @@ impl Rotator {
         }
         exchange.send(&frame::encode(&Hello::Sync)).await?;
         let received = self.receive(&mut exchange).await;
-        if standing.is_ok() && matches!(received, Err(LinkError::Rejected(Refused::CutOff))) {
+        // A stored peer has proved no secret that this node was given since, but it may still explain the refusal.
+        if matches!(received, Err(LinkError::Rejected(Refused::CutOff)))
+            && (standing.is_ok() || !self.node.nicknames(vec![peer]).await?.concat().is_empty())
+        {
             self.node.revoked_by(peer).await?;
         }
         received?;
@@ -237,9 +254,16 @@ impl Rotator {
         Ok(self.commit(&mut state).await?)
     }
 
-    async fn observe(&self, keychain: &mut Keychain) -> Result<PeerView, NodeGone> {
+    async fn observe(&self, State { keychain, holders, .. }: &mut State) -> Result<PeerView, NodeGone> {
         let view = self.node.keyring_peers().await?;
-        keychain.observe(&view.peers, |peer, secret, is_rotated| view.proves(peer, secret, is_rotated));
+        keychain.observe(&view.peers, |peer, secret| view.proves(peer, secret));
+        let current = keychain.holders();
+        if current != *holders {
+            match files::replace(self.config.state_dir.join(HOLDERS_FILE), Zeroizing::new(current.clone())).await {
+                Ok(()) => *holders = current,
+                Err(error) => tracing::debug!(%error, "failed to save the holders of the secrets; retrying later"),
+            }
+        }
         Ok(view)
     }
 
@@ -255,7 +279,7 @@ impl Rotator {
     /// would catch up again.
     async fn commit(
         &self,
-        State { keychain, saved, applied, outdated_files, has_save_failed }: &mut State,
+        State { keychain, saved, applied, outdated_files, has_save_failed, .. }: &mut State,
     ) -> Result<(), NodeGone> {
         let failure = self.save(keychain, saved).await.err();
         if let Some(error) = failure.as_ref().filter(|_| !*has_save_failed) {

@@ -14,6 +14,7 @@ use meshwork_identity::{KeyId, Secret, Secrets};
 use meshwork_wire::{PeerId, frame};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::files;
@@ -30,6 +31,9 @@ const LEDGER_FILE: &str = "tokens";
 const MAX_LEDGER_BYTES: usize = 16 << 20;
 
 const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long a joiner may take to send its claim, and to close after the reply. An expired token gets this far.
+const JOINER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks a token's issuer to count a use. No secret is involved.
 pub(crate) struct RedeemToken;
@@ -187,14 +191,16 @@ impl Tokens {
                 return Err(refused.into());
             }
         }
-        let claim = frame::decode(&exchange.receive(MAX_HELLO).await?, MAX_HELLO);
+        let claim = timeout(JOINER_TIMEOUT, exchange.receive(MAX_HELLO)).await.unwrap_or(Err(LinkError::Slow))?;
+        let claim = frame::decode(&claim, MAX_HELLO);
         let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
         let reply = match self.node.call::<RedeemToken>(issuer, (id, claim), ISSUER_TIMEOUT).await {
             Ok(Ok(redemption)) => grant(secrets, redemption),
             Ok(Err(refusal)) => JoinReply::Refused(refusal),
             Err(error) => JoinReply::Failed(format!("the token's issuer must confirm each use: {error}")),
         };
-        exchange.finish(&Zeroizing::new(frame::encode(&reply))).await
+        let reply = Zeroizing::new(frame::encode(&reply));
+        timeout(JOINER_TIMEOUT, exchange.finish(&reply)).await.unwrap_or(Err(LinkError::Slow))
     }
 
     /// Applies a change to the ledger, saves it and publishes the result.
@@ -238,8 +244,14 @@ fn validate(request: &TokenRequest) -> Result<(), String> {
 
 fn grant(secrets: Vec<SharedSecret>, Redemption { settings, cluster_key_id }: Redemption) -> JoinReply {
     let is_restricted = cluster_key_id.is_some();
+    let is_of_cluster = |shared: &SharedSecret| shared.cluster.is_some() && shared.cluster == settings.cluster;
+    if !is_restricted && secrets.iter().any(is_of_cluster) {
+        let reason = "the token would grant the mesh secret to a cluster that has its own; revoke it, and create another \
+                      on a node with that cluster's `--cluster-secret`";
+        return JoinReply::Refused(reason.to_owned());
+    }
     let is_granted =
-        |shared: &&SharedSecret| !is_restricted || shared.cluster.is_some() && key_id(shared) == cluster_key_id;
+        |shared: &&SharedSecret| !is_restricted || is_of_cluster(shared) && key_id(shared) == cluster_key_id;
     let Some(secret) = secrets.iter().find(is_granted) else {
         let reason = "the secret of the token's cluster was rotated or is missing here; create another token";
         return JoinReply::Failed(reason.to_owned());
@@ -272,4 +284,30 @@ fn key_id(shared: &SharedSecret) -> Option<KeyId> {
 
 fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_with_its_own_secret_is_granted_no_other() {
+        let shared = |cluster: Option<&str>, byte| SharedSecret {
+            cluster: cluster.map(str::to_owned),
+            secret: Secret::generate([byte; 32]).to_hex().to_string(),
+            replaces: Vec::new(),
+        };
+        let secrets = [shared(None, 1), shared(Some("b"), 2), shared(Some("c"), 3)];
+        let granted = |cluster: &str, cluster_key_id| {
+            let settings = JoinSettings { cluster: Some(cluster.to_owned()), ..JoinSettings::default() };
+            match grant(secrets.to_vec(), Redemption { settings, cluster_key_id }) {
+                JoinReply::Granted(json) => Some(Grant::parse(&json).unwrap().secret),
+                _ => None,
+            }
+        };
+        assert_eq!(granted("a", None), Some(shared(None, 1)));
+        assert_eq!(granted("b", key_id(&secrets[1])), Some(shared(None, 2)));
+        assert_eq!(granted("b", None), None, "the issuer lacks the cluster's secret");
+        assert_eq!(granted("b", key_id(&secrets[2])), None, "another cluster has that key id");
+    }
 }

@@ -33,10 +33,10 @@ pub(crate) fn publish(now: Instant, mesh: &mut StoreWriter<'_, StatusPublisher>,
 }
 
 /// How a peer shows which secrets it holds.
-enum Evidence {
-    Authenticators(PublicKey, String, Vec<Authenticator>),
-    /// It is known only from disk. This node had admitted it to this cluster.
-    Admitted(String),
+struct Evidence {
+    key: PublicKey,
+    cluster: String,
+    shown: Vec<Authenticator>,
 }
 
 /// A snapshot of the peers.
@@ -46,7 +46,6 @@ pub(crate) struct PeerView {
     pub(crate) neighbours: BTreeMap<PeerId, SocketAddr>,
     pub(crate) endpoints: BTreeMap<PeerId, Vec<SocketAddr>>,
     evidence: BTreeMap<PeerId, Evidence>,
-    secrets: Secrets,
 }
 
 impl PeerView {
@@ -60,39 +59,24 @@ impl PeerView {
             peers.push(Peer { id, state, statuses: gossip.get::<SecretStatuses>(id, &()) });
             endpoints.extend(mesh.record(id).map(|record| (id, record.endpoints.clone())));
             let shown = gossip.get::<Affiliations>(id, &()).unwrap_or_default().vouchers;
-            evidence.insert(id, Evidence::Authenticators(member.public_key, cluster.to_owned(), shown));
+            evidence.insert(id, Evidence { key: member.public_key, cluster: cluster.to_owned(), shown });
         }
-        for (id, known) in mesh.remembered() {
+        for id in mesh.remembered().keys() {
             peers.push(Peer { id: *id, state: unless_removed(*id, Presence::Remembered), statuses: None });
-            evidence.insert(*id, Evidence::Admitted(known.cluster.clone()));
         }
-        Self {
-            peers,
-            neighbours: neighbours.into_iter().collect(),
-            endpoints,
-            evidence,
-            secrets: mesh.trust().secrets().clone(),
-        }
+        Self { peers, neighbours: neighbours.into_iter().collect(), endpoints, evidence }
     }
 
-    /// Whether a peer holds `secret`. Without authenticators, it is taken to hold the configured secrets of its cluster.
-    pub(crate) fn proves(&self, peer: PeerId, secret: &Secret, is_rotated: bool) -> bool {
-        match self.evidence.get(&peer) {
-            Some(Evidence::Authenticators(key, cluster, shown)) => {
-                let only = Secrets::new(vec![secret.clone()]).expect("one secret is a valid list");
-                matches!(verify_member(&only, key, cluster, shown), Membership::Member(_))
-            }
-            Some(Evidence::Admitted(cluster)) if !is_rotated => {
-                let is_restricted = self.secrets.clusters().any(|restricted| restricted == cluster);
-                let is_accepted = self.secrets.by_key_id(secret.key_id()).is_some();
-                is_accepted && (!is_restricted || self.secrets.limit(secret.key_id()) == Some(cluster.as_str()))
-            }
-            _ => false,
-        }
+    /// Whether a peer's authenticators prove `secret`. A peer that is known only from disk proves nothing.
+    pub(crate) fn proves(&self, peer: PeerId, secret: &Secret) -> bool {
+        self.evidence.get(&peer).is_some_and(|Evidence { key, cluster, shown }| {
+            let only = Secrets::new(vec![secret.clone()]).expect("one secret is a valid list");
+            matches!(verify_member(&only, key, cluster, shown), Membership::Member(_))
+        })
     }
 
     /// Whether a peer shows a secret that this node does not have.
     pub(crate) fn has_other_secret(&self, peer: PeerId, is_known: impl Fn([u8; 4]) -> bool) -> bool {
-        matches!(self.evidence.get(&peer), Some(Evidence::Authenticators(.., shown)) if shown.iter().any(|one| !is_known(one.key_id)))
+        matches!(self.evidence.get(&peer), Some(Evidence { shown, .. }) if shown.iter().any(|one| !is_known(one.key_id)))
     }
 }

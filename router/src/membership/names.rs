@@ -51,6 +51,11 @@ pub(crate) fn find_node(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
     resolve(name, [own]).or_else(|_| find_peer(mesh, name))
 }
 
+/// Finds one of `ids`, which have no names.
+pub(crate) fn find_id(ids: &BTreeSet<PeerId>, name: &str) -> Result<PeerId, NameError> {
+    resolve(name, ids.iter().map(|id| (*id, ["", ""])))
+}
+
 /// Finds the target of `peer remove`, which may be this node. If a host was rebuilt under the name of a lost one, the
 /// unreachable peer is meant.
 pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
@@ -142,6 +147,7 @@ mod tests {
             assert_eq!(named(name), Ok(ids[0]));
         }
         assert!(named("23232323(a)").is_err());
+        assert_eq!(find_id(&ids.into(), "23232323"), Ok(ids[2]));
         assert_eq!(named("23232323"), Ok(ids[2]));
         assert_eq!(named("uid-b"), Ok(ids[2]));
         assert!(matches!(named("22222222"), Err(NameError::Ambiguous { .. })), "a nickname may look like an id");

@@ -88,3 +88,23 @@ fn a_new_peers_events_wait_for_its_nickname_or_a_timeout() {
     assert_eq!(subjects, [label.clone(), label, silent.short(), silent.short()]);
     assert_eq!(kinds(net.mesh.events()), ["member_alive", "member_suspect"].repeat(2));
 }
+
+#[test]
+fn no_token_is_issued_for_a_cluster_whose_secret_is_missing_here() {
+    let (mut net, _) = with_cluster_secret("edge");
+    net.join(3, &["--cluster", "core"]);
+    let is_issued =
+        |mesh: &Mesh| ["edge", "core"].map(|name| tokens::join_settings(mesh, Some(name.to_owned())).is_ok());
+    assert_eq!(is_issued(&net.mesh), [true, true]);
+    net.mesh.set_secrets(net.now, secrets(1));
+    assert_eq!(is_issued(&net.mesh), [false, true]);
+}
+
+#[test]
+fn a_remembered_peer_proves_no_secret() {
+    let mut net = Fixture::new(&[]);
+    let (live, remembered) = (net.join(2, &[]), identity(3).peer_id());
+    net.mesh.remember([(remembered, KnownPeer::default())].into());
+    let view = keyrings::PeerView::new(&net.mesh, Vec::new());
+    assert_eq!([live, remembered].map(|peer| view.proves(peer, secrets(1).first())), [true, false]);
+}

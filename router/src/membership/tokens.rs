@@ -7,6 +7,7 @@ use meshwork_api::model::PeerName;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::{IssuedTokens, TokenRecord};
 use meshwork_credentials::token::TokenId;
+use meshwork_wire::PeerId;
 
 use super::{Mesh, OwnedStore, StoreWriter};
 
@@ -40,11 +41,30 @@ pub(crate) fn list(mesh: &Mesh) -> Vec<ListedToken> {
     own.chain(others).map(|(issuer, (id, record))| (mesh.peer_name(issuer), id, record)).collect()
 }
 
+/// A member of another cluster whose secret this node does not have.
+fn with_unknown_secret(mesh: &Mesh, cluster: &str) -> Option<PeerId> {
+    let trust = mesh.trust();
+    if trust.has_secret_for(cluster) || mesh.config().cluster == cluster {
+        return None;
+    }
+    let peers = mesh.gossip().members().map(|member| member.id);
+    peers.filter(|peer| mesh.claimed_names(*peer).is_some_and(|(_, claimed)| claimed == cluster)).find(|peer| {
+        !trust.has_mesh_secret(*peer) && !trust.is_revoked_identity(*peer) && !mesh.removals().contains(*peer)
+    })
+}
+
 /// The settings of a node that joins `cluster`.
 pub(crate) fn join_settings(mesh: &Mesh, cluster: Option<String>) -> Result<JoinSettings, String> {
     if let Some(name) = cluster.as_ref().filter(|name| mesh.trust().is_revoked(name)) {
         return Err(format!(
             "cluster {name} was removed from the mesh; readmit it with `meshctl cluster admit {name}`"
+        ));
+    }
+    if let Some((name, peer)) = cluster.as_ref().and_then(|name| Some((name, with_unknown_secret(mesh, name)?))) {
+        return Err(format!(
+            "the token would grant the mesh secret, which {} of cluster {name} does not have; create it on a node with \
+             `--cluster-secret {name}=FILE`, or run `meshctl peer remove` if that peer is gone",
+            mesh.label(peer)
         ));
     }
     let config = mesh.config();

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use meshwork_api::event::EventKind;
-use meshwork_credentials::keychain::Enrollment;
+use meshwork_credentials::keychain::{Enrollment, Entitlement};
 use meshwork_gossip::Gossip;
 use meshwork_identity::authenticator::{self, Membership};
 use meshwork_identity::{KeyId, Secrets};
@@ -106,8 +106,11 @@ impl Trust {
 
     /// Whether a peer is admitted and entitled to a rotated secret.
     pub(crate) fn is_enrolled(&self, peer: PeerId) -> bool {
-        let is_accepted = |key_id: &KeyId| self.secrets.by_key_id(*key_id).is_some();
-        self.enrollment.members.get(&peer).is_some_and(is_accepted) && !self.excludes(peer)
+        self.entitlement(peer).is_some_and(|own| self.secrets.by_key_id(own.key_id).is_some()) && !self.excludes(peer)
+    }
+
+    fn entitlement(&self, peer: PeerId) -> Option<&Entitlement> {
+        self.enrollment.members.get(&peer).filter(|own| own.matches(&self.secrets))
     }
 
     pub(super) fn revoked_by(&self) -> Option<PeerId> {
@@ -251,8 +254,8 @@ impl Trust {
         if self.is_revoked_identity(peer) {
             return Membership::CutOff;
         }
-        let entitled = self.enrollment.members.get(&peer).copied();
-        let entitled = entitled.filter(|key_id| self.secrets.limit(*key_id).is_none_or(|limit| limit == cluster));
+        let entitled = self.entitlement(peer).filter(|own| own.cluster.as_ref().is_none_or(|limit| limit == cluster));
+        let entitled = entitled.map(|own| own.key_id);
         match (self.verify(gossip, peer, cluster), entitled) {
             (Membership::Stranger, Some(key_id)) if self.secrets.by_key_id(key_id).is_some() => {
                 Membership::Member(vec![key_id])

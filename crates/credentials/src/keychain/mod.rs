@@ -24,7 +24,10 @@ use crate::status::{Peer, Phase, Presence, SecretStatus};
 /// The file in the state directory. It exists once a secret has been rotated.
 pub const KEYRINGS_FILE: &str = "keyrings";
 
-/// Size limit of that file, and of the keyrings in one exchange.
+/// The file in the state directory that lists the peers which have proved each secret that was never rotated. It contains no secret.
+pub const HOLDERS_FILE: &str = "holders";
+
+/// Size limit of those files, and of the keyrings in one exchange.
 pub const MAX_KEYRINGS_BYTES: usize = 4 << 20;
 
 const MAX_SLOTS: usize = MAX_SECRETS + MAX_CLUSTER_SECRETS;
@@ -46,11 +49,31 @@ pub enum Denied {
     Revoked,
 }
 
+/// The secret that a member may have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entitlement {
+    /// Its key id, which the holder of a cluster secret can choose.
+    pub key_id: KeyId,
+    /// Set for a secret from `--cluster-secret`.
+    pub cluster: Option<String>,
+}
+
+impl Entitlement {
+    /// Whether the key id has the same scope in `secrets`, and so does not stand for another secret there.
+    #[must_use]
+    pub fn matches(&self, secrets: &Secrets) -> bool {
+        secrets.limit(self.key_id) == self.cluster.as_deref()
+    }
+}
+
+/// An entry of [`HOLDERS_FILE`]: a slot's cluster, key id and members.
+type Holders = (Option<String>, KeyId, BTreeSet<PeerId>);
+
 /// What the keyrings say about identities.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Enrollment {
     /// The members of rotated keyrings, with the secret that each is entitled to. They stay members until they have caught up.
-    pub members: BTreeMap<PeerId, KeyId>,
+    pub members: BTreeMap<PeerId, Entitlement>,
     /// Identities to refuse, whatever secret they prove.
     pub revoked: BTreeSet<PeerId>,
 }
@@ -114,15 +137,27 @@ impl Keychain {
         }
     }
 
-    /// Updates the members. `proves` tells whether a peer holds a secret. If its last argument is true, the secret came from a
-    /// rotation and only a cryptographic proof counts.
-    pub fn observe(&mut self, peers: &[Peer], proves: impl Fn(PeerId, &Secret, bool) -> bool) {
+    /// Enrolls the peers in the output of [`Self::holders`] again, each for the secrets that it had proved.
+    ///
+    /// # Errors
+    /// `saved` is invalid.
+    pub fn restore_holders(&mut self, saved: &[u8]) -> Result<(), InvalidKeyrings> {
+        let saved: Vec<Holders> = frame::decode(saved, MAX_KEYRINGS_BYTES).map_err(|_| InvalidKeyrings)?;
+        for slot in self.slots.iter_mut().filter(|slot| !slot.keyring.is_rotated()) {
+            let own = saved.iter().find(|(cluster, id, _)| *cluster == slot.cluster && *id == slot.keyring.key_id());
+            own.into_iter().flat_map(|(.., members)| members).for_each(|peer| slot.keyring.enroll(*peer));
+        }
+        Ok(())
+    }
+
+    /// Updates the members. `proves` tells whether a peer has given cryptographic proof of a secret.
+    pub fn observe(&mut self, peers: &[Peer], proves: impl Fn(PeerId, &Secret) -> bool) {
         for Slot { keyring, .. } in &mut self.slots {
-            let (secret, is_rotated) = (keyring.secret(), keyring.is_rotated());
+            let secret = keyring.secret();
             for peer in peers {
                 if peer.state == Presence::Removed {
                     keyring.forget(peer.id);
-                } else if !keyring.members().contains(&peer.id) && proves(peer.id, &secret, is_rotated) {
+                } else if !keyring.members().contains(&peer.id) && proves(peer.id, &secret) {
                     keyring.enroll(peer.id);
                 }
             }
@@ -135,17 +170,29 @@ impl Keychain {
     }
 
     /// Replaces the node's own secrets or, if `revoked` is not empty, all secrets that those nodes may hold.
-    pub fn rotate(&mut self, revoked: &[PeerId], random: Random<'_>) {
-        let affected: Vec<bool> = self.slots.iter().map(|slot| self.is_affected(slot, revoked)).collect();
+    ///
+    /// A revocation also withholds the new secrets from members that are not among `peers`, and returns them. A compromised node can
+    /// add identities to a keyring, and the operator cannot see those that stay out of gossip.
+    pub fn rotate(&mut self, peers: &[Peer], revoked: &[PeerId], random: Random<'_>) -> BTreeSet<PeerId> {
+        let unseen = self.unseen(peers, revoked);
+        let affected: Vec<bool> = self.slots.iter().map(|slot| self.is_replaced(slot, revoked, &unseen)).collect();
         for (slot, _) in self.slots.iter_mut().zip(affected).filter(|(_, is_affected)| *is_affected) {
-            slot.update(|keyring| keyring.rotate(revoked, random()));
+            slot.update(|keyring| {
+                // They need no entry among the revoked, which they could flood: a merge keeps only the members of both sides.
+                unseen.iter().for_each(|peer| keyring.forget(*peer));
+                keyring.rotate(revoked, random());
+            });
         }
+        unseen
     }
 
     /// Merges the keyrings that an authenticated peer has sent. Those that it is not entitled to send are ignored.
     pub fn receive(&mut self, sender: PeerId, keyrings: Vec<Keyring>, random: Random<'_>) {
         for keyring in keyrings.into_iter().take(MAX_SLOTS) {
             if !keyring.is_valid() || !keyring.members().contains(&self.me) || self.is_revoked(sender) {
+                continue;
+            }
+            if self.collides(&keyring) {
                 continue;
             }
             let related: Vec<&mut Slot> =
@@ -190,13 +237,19 @@ impl Keychain {
         self.slots.iter().any(|slot| slot.phase() != Phase::Complete)
     }
 
-    /// The peers that [`Self::rotate`] would cut off, because their release cannot take part.
+    /// The peers that [`Self::rotate`] may cut off, because their release cannot take part or is unknown.
     #[must_use]
     pub fn too_old(&self, peers: &[Peer], revoked: &[PeerId]) -> Vec<PeerId> {
-        let affected = || self.slots.iter().filter(|slot| self.is_affected(slot, revoked));
-        let old = peers.iter().filter(|peer| matches!(peer.state, Presence::Alive | Presence::Offline));
-        let old = old.filter(|peer| peer.statuses.is_none() && !revoked.contains(&peer.id)).map(|peer| peer.id);
-        old.filter(|peer| affected().any(|slot| slot.keyring.members().contains(peer))).collect()
+        let unseen = self.unseen(peers, revoked);
+        let affected: Vec<&Slot> = self.slots.iter().filter(|slot| self.is_replaced(slot, revoked, &unseen)).collect();
+        let is_at_risk = |peer: &&Peer| {
+            let holds = |keyring: &Keyring| keyring.members().contains(&peer.id);
+            // A remembered peer that has proved nothing may hold any secret, and will not get its successor.
+            let is_unproved = peer.state == Presence::Remembered && !self.keyrings().any(holds);
+            affected.iter().any(|slot| holds(&slot.keyring)) || is_unproved && !self.is_revoked(peer.id)
+        };
+        let old = peers.iter().filter(|peer| peer.state != Presence::Removed && peer.statuses.is_none());
+        old.filter(|peer| !revoked.contains(&peer.id)).filter(is_at_risk).map(|peer| peer.id).collect()
     }
 
     /// The secrets to use now.
@@ -246,8 +299,11 @@ impl Keychain {
     #[must_use]
     pub fn enrollment(&self) -> Enrollment {
         // In reverse, so that the mesh secret takes precedence.
-        let rotated = self.keyrings().rev().filter(|keyring| keyring.is_rotated());
-        let members = rotated.flat_map(|keyring| keyring.members().iter().map(move |peer| (*peer, keyring.key_id())));
+        let rotated = self.slots.iter().rev().filter(|slot| slot.keyring.is_rotated());
+        let members = rotated.flat_map(|Slot { keyring, cluster, .. }| {
+            let entitlement = Entitlement { key_id: keyring.key_id(), cluster: cluster.clone() };
+            keyring.members().iter().map(move |peer| (*peer, entitlement.clone()))
+        });
         let revoked = self
             .slots
             .iter()
@@ -286,7 +342,38 @@ impl Keychain {
         (!rotated.is_empty()).then(|| Zeroizing::new(frame::encode(&rotated)))
     }
 
-    fn keyrings(&self) -> impl DoubleEndedIterator<Item = &Keyring> {
+    /// The contents of [`HOLDERS_FILE`].
+    #[must_use]
+    pub fn holders(&self) -> Vec<u8> {
+        let slots = self.slots.iter().filter(|slot| !slot.keyring.is_rotated() && slot.keyring.members().len() > 1);
+        let holders = slots.map(|slot| (slot.cluster.clone(), slot.keyring.key_id(), slot.keyring.members().clone()));
+        frame::encode(&holders.collect::<Vec<Holders>>())
+    }
+
+    /// Whether an unrelated slot accepts a secret with this keyring's key id. The node's own secrets take precedence, so that a
+    /// cluster cannot block their rotation by taking the new key id first.
+    fn collides(&self, keyring: &Keyring) -> bool {
+        let is_own = self.slots.iter().any(|slot| slot.cluster.is_none() && slot.keyring.is_related(keyring));
+        let unrelated = self.slots.iter().filter(|slot| !slot.keyring.is_related(keyring));
+        let mut accepted =
+            unrelated.filter(|slot| !is_own || slot.cluster.is_none()).flat_map(|slot| slot.secrets(MAX_SECRETS));
+        accepted.any(|secret| secret.key_id() == keyring.key_id())
+    }
+
+    /// The members that a revocation drops because they are not among `peers`.
+    fn unseen(&self, peers: &[Peer], revoked: &[PeerId]) -> BTreeSet<PeerId> {
+        if revoked.is_empty() {
+            return BTreeSet::new();
+        }
+        let seen: BTreeSet<&PeerId> = peers.iter().map(|peer| &peer.id).chain(revoked).chain([&self.me]).collect();
+        self.keyrings().flat_map(Keyring::members).filter(|peer| !seen.contains(peer)).copied().collect()
+    }
+
+    fn is_replaced(&self, slot: &Slot, revoked: &[PeerId], unseen: &BTreeSet<PeerId>) -> bool {
+        self.is_affected(slot, revoked) || !slot.keyring.members().is_disjoint(unseen)
+    }
+
+    fn keyrings(&self) -> impl Iterator<Item = &Keyring> {
         self.slots.iter().map(|slot| &slot.keyring)
     }
 

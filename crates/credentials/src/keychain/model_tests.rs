@@ -79,7 +79,7 @@ impl World {
         };
         let (peers, now) = (reachable.iter().map(view).collect::<Vec<_>>(), self.now);
         let keychain = &mut self.nodes[node].keychain;
-        keychain.observe(&peers, |peer, secret, _| accepted[usize::from(peer.0[0])].contains(&secret.key_id()));
+        keychain.observe(&peers, |peer, secret| accepted[usize::from(peer.0[0])].contains(&secret.key_id()));
         keychain.advance(now, &peers);
         for (other, peer) in reachable.into_iter().zip(&peers) {
             let is_due = !is_linked(other) || self.nodes[node].keychain.is_behind(peer);
@@ -106,8 +106,10 @@ impl World {
 
     fn rotate(&mut self, node: usize, revoked: &[PeerId]) {
         let mut random = self.random();
+        let listed = |peer| Peer { id: id(peer), state: Presence::Alive, statuses: None };
+        let peers = Vec::from_iter((0..self.nodes.len()).map(listed));
         let Node { keychain, learned, .. } = &mut self.nodes[node];
-        keychain.rotate(revoked, &mut random);
+        keychain.rotate(&peers, revoked, &mut random);
         learned.insert(keychain.slots[0].keyring.fingerprint());
     }
 
@@ -132,12 +134,10 @@ impl World {
             3 => self.nodes.iter_mut().for_each(|node| node.side = 0),
             4 => {
                 let Node { keychain, file, is_up, .. } = &mut self.nodes[any];
+                let holders = keychain.holders();
                 *keychain =
                     Keychain::restore(id(any), file, keychain.to_saved().as_deref().map(Vec::as_slice)).unwrap();
-                // Before the first rotation, the members come from the peer list on disk.
-                let remembered =
-                    (0..NODES).map(|peer| Peer { id: id(peer), state: Presence::Remembered, statuses: None });
-                keychain.observe(&Vec::from_iter(remembered), |_, _, is_rotated| !is_rotated && any < NODES);
+                keychain.restore_holders(&holders).unwrap();
                 *is_up = !*is_up;
             }
             5 if self.nodes.len() < 10 => self.join_beside(operator),
@@ -146,10 +146,11 @@ impl World {
                 self.join_beside(any);
             }
             8 | 9 => {
-                // The attacker outbids the revocation with rotations that include all of its identities.
+                // The attacker outbids the revocation with rotations that include all of its identities. It keeps the other nodes,
+                // because dropping them is a denial of service that the design does not prevent.
                 for attacker in self.attackers.clone() {
                     let keyring = &mut self.nodes[attacker].keychain.slots[0].keyring;
-                    self.attackers.iter().for_each(|identity| keyring.enroll(id(*identity)));
+                    self.attackers.iter().copied().chain(0..NODES).for_each(|identity| keyring.enroll(id(identity)));
                     self.rotate(attacker, &[]);
                     if self.can_reach(attacker, any) {
                         self.send(attacker, any);
@@ -171,7 +172,9 @@ impl World {
             self.run(1);
             is_settled(self)
         });
-        assert!(settled.is_some(), "no convergence with MESHWORK_SEED={seed}");
+        let members = |node: &Node| node.keychain.slots[0].keyring.members().iter().map(|peer| peer.0[0]).collect();
+        let members: Vec<Vec<u8>> = self.nodes.iter().map(members).collect();
+        assert!(settled.is_some(), "no convergence with MESHWORK_SEED={seed}; members: {members:?}");
         let secret = Fingerprint::of(&self.newest(0));
         for node in self.revoked.union(&self.attackers) {
             assert!(!self.nodes[*node].learned.contains(&secret), "{node} has the secret with MESHWORK_SEED={seed}");

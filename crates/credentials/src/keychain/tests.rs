@@ -26,13 +26,13 @@ fn two_clusters() -> [Keychain; 4] {
     [0, 1, 2, 3].map(|number| {
         let files = if number < 2 { files(&[1], &[2]) } else { files(&[2], &[]) };
         let mut keychain = Keychain::restore(id(number), &files, None).unwrap();
-        keychain.observe(&[0, 1, 2, 3].map(peer), |peer, proved, _| peer < id(2) || *proved == secret(2));
+        keychain.observe(&[0, 1, 2, 3].map(peer), |peer, proved| peer < id(2) || *proved == secret(2));
         keychain
     })
 }
 
 fn rotate(keychain: &mut Keychain, revoked: &[PeerId], mut byte: u8) {
-    keychain.rotate(revoked, &mut || {
+    keychain.rotate(&[0, 1, 2, 3].map(peer), revoked, &mut || {
         byte += 1;
         [byte; 32]
     });
@@ -103,8 +103,8 @@ fn a_node_that_was_given_the_new_secret_by_hand_does_not_readmit_the_peers_it_re
         let mut nodes = two_clusters();
         rotate(&mut nodes[0], &[id(7)], 9);
         nodes[1] = Keychain::restore(id(1), &files(&[10], &[]), None).unwrap();
-        nodes[1].observe(&[0, 7].map(peer), |_, _, _| true);
-        nodes[1].observe(&[peer(8)], |_, _, _| !rotates_first);
+        nodes[1].observe(&[0, 7].map(peer), |_, _| true);
+        nodes[1].observe(&[peer(8)], |_, _| !rotates_first);
         if rotates_first {
             rotate(&mut nodes[1], &[], 19);
         }
@@ -133,4 +133,92 @@ fn the_newest_secrets_are_kept_when_the_old_ones_do_not_fit() {
     let secrets = node.secrets();
     assert_eq!((secrets.iter().count(), secrets.first()), (MAX_SLOTS, &secret(1)));
     assert!((101..115).all(|byte| secrets.by_key_id(secret(byte).key_id()).is_some()));
+}
+
+#[test]
+fn a_revocation_drops_planted_members_and_no_merge_restores_them() {
+    for is_concurrent in [false, true] {
+        let mut nodes = two_clusters();
+        // Node 3 adds identity 9 to the cluster's keyring.
+        nodes[3].slots[0].keyring.enroll(id(9));
+        rotate(&mut nodes[3], &[], 9);
+        [0, 2].into_iter().for_each(|to| send(&mut nodes, 3, to));
+        assert!(nodes[0].offer(id(9)).is_ok());
+        assert_eq!(nodes[0].rotate(&[1, 2, 3].map(peer), &[id(3)], &mut || [20; 32]), [id(9)].into());
+        if is_concurrent {
+            rotate(&mut nodes[2], &[], 29);
+        }
+        for (from, to) in [(3, 0), (2, 0), (0, 2), (2, 0)] {
+            send(&mut nodes, from, to);
+            assert_eq!(nodes[to].offer(id(9)).err(), Some(Denied::Unknown));
+            assert!(nodes[to].offer(id(1)).is_ok());
+        }
+    }
+}
+
+/// Two secrets with one key id, from a birthday search.
+fn colliding() -> [[u8; 32]; 2] {
+    let mut seen = BTreeMap::new();
+    let pair = (1..u32::MAX).find_map(|number| {
+        let mut bytes = [0; 32];
+        bytes[..4].copy_from_slice(&number.to_be_bytes());
+        Some([seen.insert(Secret::generate(bytes).key_id(), bytes)?, bytes])
+    });
+    pair.unwrap()
+}
+
+#[test]
+fn a_cluster_cannot_take_the_key_id_of_another_secret() {
+    let [taken, forged] = colliding();
+    // Node 0 has the mesh secret 1 and the cluster secrets 2 and 3. Each other node has the secret of its number.
+    let mesh = || {
+        [0, 1, 2, 3].map(|number| {
+            let files = if number == 0 { files(&[1], &[2, 3]) } else { files(&[number as u8], &[]) };
+            let mut node = Keychain::restore(id(number), &files, None).unwrap();
+            node.observe(&[0, 1, 2, 3].map(peer), |peer, proved| peer == id(0) || *proved == secret(peer.0[0]));
+            node
+        })
+    };
+    let replace = |nodes: &mut [Keychain], from: usize, bytes: [u8; 32]| {
+        nodes[from].rotate(&[], &[], &mut || bytes);
+        send(nodes, from, 0);
+        nodes[0].keyrings().any(|keyring| keyring.secret() == Secret::generate(bytes))
+    };
+    for victim in [1, 3] {
+        let mut nodes = mesh();
+        assert!(replace(&mut nodes, victim, taken));
+        assert!(!replace(&mut nodes, 2, forged), "the key id is current");
+        assert!(replace(&mut nodes, victim, [8; 32]));
+        send(&mut nodes, 2, 0);
+        assert_eq!(nodes[0].slots[1].keyring.secret(), secret(2), "the key id is still accepted");
+        assert!(replace(&mut nodes, 2, [9; 32]));
+    }
+
+    // A cluster that comes first neither blocks the mesh secret nor gains its authority.
+    let mut nodes = mesh();
+    assert!(replace(&mut nodes, 2, forged) && replace(&mut nodes, 1, taken));
+    let (members, secrets) = (nodes[0].enrollment().members, nodes[0].secrets());
+    assert_eq!([1, 2].map(|peer| members[&id(peer)].matches(&secrets)), [true, false]);
+}
+
+#[test]
+fn a_restart_restores_members_only_for_the_secrets_that_they_proved() {
+    let [node, ..] = two_clusters();
+    let members = |own: &[u8], clusters: &[u8]| {
+        let mut restarted = Keychain::restore(id(0), &files(own, clusters), None).unwrap();
+        restarted.restore_holders(&node.holders()).unwrap();
+        restarted.keyrings().map(|keyring| keyring.members().len()).collect::<Vec<_>>()
+    };
+    assert_eq!(members(&[1], &[2]), [2, 4]);
+    assert_eq!(members(&[1], &[]), [2], "the cluster secret was dropped");
+    assert_eq!(members(&[7], &[]), [1], "a manual rotation");
+}
+
+#[test]
+fn the_release_of_a_remembered_peer_is_unknown() {
+    let [mut node, ..] = two_clusters();
+    let peers = [1, 2, 3, 7].map(|number| Peer { id: id(number), state: Presence::Remembered, statuses: None });
+    assert_eq!(node.too_old(&peers, &[]), [id(1), id(7)]);
+    rotate(&mut node, &[id(7)], 9);
+    assert_eq!(node.too_old(&peers, &[]), [id(1)]);
 }

@@ -51,16 +51,17 @@ fn files() -> Secrets {
 /// A node that shares its secrets with `other`.
 fn keychain(me: PeerId, other: PeerId) -> Keychain {
     let mut keychain = Keychain::restore(me, &files(), None).expect("nothing is saved");
-    keychain.observe(&[Peer { id: other, state: Presence::Alive, statuses: None }], |_, _, _| true);
+    keychain.observe(&[Peer { id: other, state: Presence::Alive, statuses: None }], |_, _| true);
     keychain
 }
 
 /// Treats the input as a member's keyrings, as its status, and as the saved state.
 fn rotate(bytes: &[u8]) {
     let mut node = Keychain::restore(RECEIVER, &files(), Some(bytes)).unwrap_or_else(|_| keychain(RECEIVER, ISSUER));
+    let _ = node.restore_holders(bytes);
     let statuses = frame::decode(bytes, bytes.len()).ok();
     let _ = node.is_behind(&Peer { id: ISSUER, state: Presence::Alive, statuses });
-    node.rotate(&[], &mut || [7; 32]);
+    node.rotate(&[Peer { id: RECEIVER, state: Presence::Alive, statuses: None }], &[], &mut || [7; 32]);
     node.receive(ISSUER, frame::decode(bytes, MAX_KEYRINGS_BYTES).unwrap_or_default(), &mut || [8; 32]);
     let saved = node.to_saved();
     let restored = Keychain::restore(RECEIVER, &files(), saved.as_deref().map(Vec::as_slice));
@@ -87,7 +88,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     };
     let grant = serde_json::to_vec(&grant).expect("valid JSON");
     let (mut sender, mut byte) = (keychain(ISSUER, RECEIVER), 2);
-    sender.rotate(&[PeerId([9; 16])], &mut || {
+    sender.rotate(&[Peer { id: RECEIVER, state: Presence::Alive, statuses: None }], &[PeerId([9; 16])], &mut || {
         byte += 1;
         [byte; 32]
     });

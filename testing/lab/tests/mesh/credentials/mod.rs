@@ -17,6 +17,14 @@ fn secret_of(host: &Host) -> String {
     fs::read_to_string(host.secret()).unwrap().trim().to_owned()
 }
 
+/// Waits until each of these nodes has recorded all of them as holders of its secrets.
+#[track_caller]
+fn wait_for_members(hosts: &[&Host]) {
+    crate::support::wait_until("all nodes to be members", || {
+        hosts.iter().all(|host| host.get::<Rotation>("/v1/secret").is_ok_and(|state| state.members == hosts.len()))
+    });
+}
+
 /// Waits until these nodes accept only one secret, the same.
 #[track_caller]
 fn wait_for_rotation(hosts: &[&Host]) {

@@ -7,7 +7,7 @@ use meshwork_api::model::Status;
 use meshwork_api::rotation::{Rotation, RotationRequest, RotationStarted};
 use meshwork_lab::{Host, Lab, took_within};
 
-use super::{secret_of, wait_for_rotation};
+use super::{secret_of, wait_for_members, wait_for_rotation};
 use crate::support::{can_ping, wait_for_ping, wait_until, wait_until_healthy};
 
 const SECRET_B: &str = "2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b";
@@ -34,6 +34,7 @@ fn a_revoked_node_is_disconnected_and_a_copy_of_its_disk_cannot_rejoin() {
     let pods = members.map(|host| host.pod("pod").unwrap());
     let others = [&pods[0], &pods[1], &pods[3]];
     others.iter().for_each(|pod| wait_for_ping(&pods[2], pod));
+    wait_for_members(&members);
     let (disk, original) = (stolen.snapshot().unwrap(), secret_of(stolen));
     assert!(first.meshctl(&["peer", "revoke", "h1"]).unwrap_err().to_string().contains("another node"));
 
@@ -47,7 +48,7 @@ fn a_revoked_node_is_disconnected_and_a_copy_of_its_disk_cannot_rejoin() {
     });
     assert!(report.contains("Revoked:  h3") && report.contains("Rotation: complete"), "{report}");
     assert!(others.iter().all(|pod| pods[2].ping(pod.ipv4().unwrap()).unwrap().received == 0));
-    assert!(can_ping(&pods[0], &pods[1]) && can_ping(&pods[0], &pods[3]), "the other nodes are unaffected");
+    others[1..].iter().for_each(|pod| wait_for_ping(&pods[0], pod));
     wait_for_reason(stolen, "this node was revoked");
     wait_until("both secrets to be replaced", || secret_of(first) != original && secret_of(in_b) != SECRET_B);
     assert_eq!((secret_of(stolen), fs::read_to_string(of_b(3)).unwrap()), (original, SECRET_B.to_owned()));
@@ -82,6 +83,7 @@ fn revocations_on_both_sides_of_a_partition_merge() {
     let lab = Lab::build("revoketwice").unwrap().hosts(5).up().unwrap();
     let pods = [1, 2, 3, 4, 5].map(|number| lab.host(number).pod("pod").unwrap());
     pods[1..].iter().for_each(|pod| wait_for_ping(&pods[0], pod));
+    wait_for_members(&[1, 2, 3, 4, 5].map(|number| lab.host(number)));
     // Each side revokes a node of the other, which gets that side's new secret.
     lab.partition(&[&[1, 4], &[2, 3, 5]]).unwrap();
     for (host, peer) in [(1, "h5"), (2, "h4")] {

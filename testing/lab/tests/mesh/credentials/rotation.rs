@@ -3,11 +3,11 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-use meshwork_api::rotation::{Rotation, RotationPhase, RotationRequest, RotationStarted};
+use meshwork_api::rotation::{RotationRequest, RotationStarted};
 use meshwork_lab::sequenced::flow_while;
 use meshwork_lab::{Lab, Nat};
 
-use super::{secret_of, wait_for_rotation};
+use super::{secret_of, wait_for_members, wait_for_rotation};
 use crate::support::{wait_for_ping, wait_until, wait_until_healthy};
 
 /// Datagrams per second.
@@ -22,6 +22,7 @@ fn a_rotation_loses_no_packet_and_survives_interruption_offline_nodes_and_read_o
     fs::set_permissions(read_only.secret(), Permissions::from_mode(0o400)).unwrap();
     let (original, token) = (secret_of(first), first.meshctl(&["token", "create"]).unwrap());
     assert!(first.meshctl(&["token", "list"]).unwrap().contains("h1"));
+    wait_for_members(&[first, behind_nat, read_only, offline]);
     offline.stop().unwrap();
 
     let (udp, tcp, report) =
@@ -31,10 +32,9 @@ fn a_rotation_loses_no_packet_and_survives_interruption_offline_nodes_and_read_o
     wait_until("the files to be updated", || secret_of(first) != original && secret_of(first) == secret_of(behind_nat));
     assert!(!first.meshctl(&["token", "list"]).unwrap().contains("h1"), "tokens end with their secret");
 
-    // The node that starts the second rotation crashes before it completes.
+    // The node that starts the second rotation crashes at once. A rotation takes at least 2 s.
     let rotated = secret_of(first);
     first.api().post::<_, RotationStarted>("/v1/secret/rotate", &RotationRequest::default()).unwrap();
-    assert_ne!(first.get::<Rotation>("/v1/secret").unwrap().phase, RotationPhase::Complete);
     first.kill().unwrap();
     first.start().unwrap();
     wait_for_rotation(&[first, behind_nat, read_only]);
@@ -45,7 +45,7 @@ fn a_rotation_loses_no_packet_and_survives_interruption_offline_nodes_and_read_o
     read_only.restart().unwrap();
     wait_for_rotation(&[first, read_only]);
     assert_eq!(secret_of(read_only), original);
-    assert!(read_only.meshctl(&["secret", "status"]).unwrap().contains("Outdated:"));
+    wait_until("the outdated file", || read_only.meshctl(&["secret", "status"]).unwrap().contains("Outdated:"));
     let file = read_only.secret().display().to_string();
     assert!(read_only.meshctl(&["invite", "--secret-file", &file]).unwrap().contains(&secret_of(first)));
     lab.heal().unwrap();

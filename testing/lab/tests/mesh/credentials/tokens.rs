@@ -68,7 +68,7 @@ mv /run/systemd/off /run/systemd/system
 h1 token create >/run/token
 meshctl join --token-file /run/token
 meshctl status --wait
-h1 peers | grep -c alive | grep -x 3
+eventually "h1 peers | grep -c alive | grep -x 3"
 ! grep -F -e "$(cut -d+ -f3 /run/token)" -e "$(cat $H1/secret)" $H1/log $H2/log /run/log || exit 1
 echo finished
 "#;
@@ -92,6 +92,8 @@ fn a_token_carries_the_settings_and_is_limited_by_time_uses_and_revocation() {
     let members = [1, 2].map(|number| lab.host(number));
     members.iter().for_each(|host| host.start().unwrap());
     members.iter().for_each(|host| drop(wait_until_healthy(host)));
+
+    super::wait_for_members(&members);
 
     let [first, second] = members.map(|host| host.directory().display().to_string());
     let address = members[0].underlay()[0].to_string();
