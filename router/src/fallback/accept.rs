@@ -60,9 +60,9 @@ impl Handshakes {
             spawn(socket, from)
         });
         if is_spawned {
-            pause().await
+            pause().await;
         } else {
-            yield_now().await
+            yield_now().await;
         }
         is_rejected
     }
