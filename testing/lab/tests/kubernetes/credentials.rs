@@ -18,7 +18,8 @@ const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 #[test]
 fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
     let lab = Lab::build("k8stoken").unwrap().hosts(2).environment(1, "MESHD_OTHER_RANGE", "10.64.0.0/12");
-    let lab = lab.without_daemons().unwrap();
+    // The default range overlaps this API server's Service CIDR.
+    let lab = lab.environment(1, "MESHD_IPAM_RANGE", "10.48.0.0/12").without_daemons().unwrap();
     let (member, node) = (lab.host(1), lab.host(2));
     member.start().unwrap();
     let api = install(node);
@@ -45,7 +46,7 @@ fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
 
     api.apply(&config_map("meshwork", &json!({ "MESHD_IPAM_RANGE": "10.64.0.0/12" }))).unwrap();
     let settings = prepare(node, "separate");
-    assert!(settings.contains(r#"other-range = ["10.32.0.0/12"]"#) && !settings.contains("ipam-init"), "{settings}");
+    assert!(settings.contains(r#"other-range = ["10.48.0.0/12"]"#) && !settings.contains("ipam-init"), "{settings}");
     api.delete(&config_map("meshwork", &json!({})));
 
     the_secret_follows_a_rotation(member, node, &api);
