@@ -23,7 +23,6 @@ docker() {
 "#;
 
 const AFTER_FIRST: &str = "
-cp /var/lib/meshwork/secret secret
 echo done
 until [ -e attached ] && ping -4 -n -c1 -w2 web.mesh.local; do sleep 0.2; done
 meshctl status --wait
@@ -40,8 +39,7 @@ sleep infinity
 #[test]
 fn the_host_quick_start_makes_a_container_reachable_by_name() {
     let lab = Lab::build("quickstart").unwrap().hosts(2).without_daemons().unwrap();
-    let text =
-        section("README.md", "Quick start on hosts").replace("192.0.2.1", &lab.host(1).underlay()[0].to_string());
+    let text = section("README.md", "Quick start on hosts");
     let (_, block) = text.split_once("```sh\n").unwrap();
     let paragraphs: Vec<_> = block.split("```").next().unwrap().split("\n\n").collect();
     let [install, create, join, attach] = paragraphs[..] else { panic!("expected four steps: {paragraphs:#?}") };
