@@ -97,7 +97,8 @@ mod tests {
         while let Some(mut command) = pending.pop() {
             pending.extend(command.get_subcommands().cloned());
             for line in command.render_long_help().to_string().lines().filter(|line| line.starts_with("  meshctl ")) {
-                let error = Cli::try_parse_from(line.split_whitespace().take_while(|word| *word != "#")).err();
+                let error =
+                    Cli::try_parse_from(line.split_whitespace().take_while(|word| !["#", ">"].contains(word))).err();
                 assert!(error.as_ref().is_none_or(|error| error.exit_code() == 0), "{line}: {error:?}");
                 count += 1;
             }

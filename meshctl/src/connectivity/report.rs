@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn the_table_names_failures_and_untested_nodes_and_keeps_their_text_harmless() {
         let mut peers = mesh(&[2, 2]);
-        peers[1].state = PeerState::Dead;
+        peers[1].refused = "wrong secret".to_owned();
         peers[2].nickname = "n2\x1b[2J".to_owned();
         let sample = Sample::random(&peers, 8, 1);
         let setups = [NodeState::Outdated, NodeState::Tested, NodeState::Tested]
@@ -292,6 +292,9 @@ mod tests {
         };
         assert!(Report::new(&sample, &setups, 6, results(Verdict::Unencrypted)).passed);
         assert!(!Report::new(&sample, &setups, 0, []).passed);
+        (peers[1].state, peers[1].refused) = (PeerState::Dead, String::new());
+        let with_dead = Report::new(&Sample::random(&peers, 8, 1), &setups, 6, results(Verdict::Unencrypted));
+        assert!(!with_dead.passed && with_dead.table(Width::Normal).contains("n1: endpoints: no node has a link"));
         let report = Report::new(&sample, &setups, 6, results(Verdict::Failed));
         let table = report.table(Width::Normal);
         assert!(!report.passed && !table.contains(['\x1b', '\x07']));
@@ -299,7 +302,7 @@ mod tests {
             "Sampled 3 of 3 nodes in 2 of 2 clusters, and 2 of their 6 pairs.",
             "ping    FAILED  -\n",
             "n0 (outdated): upgrade",
-            "n1 (dead): ",
+            "n1 (refused): ",
             "n3 -> n2\u{fffd}[2J: encryption (ipv4): seen",
             "`meshctl trace SRC DST` from a pod on n3",
         ] {

@@ -28,7 +28,7 @@ pub(crate) struct TcpSettings {
     #[arg(hide_possible_values = true)]
     tcp_fallback: Mode,
 
-    /// Make those connections through this HTTP proxy, as http://[USER:PASSWORD@]HOST:PORT, or none; NO_PROXY lists
+    /// Make those connections through this HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, or none; NO_PROXY lists
     /// exceptions [default: HTTPS_PROXY]
     #[arg(long, env = "MESHD_TCP_PROXY", value_name = "URL", hide_env_values = true)]
     tcp_proxy: Option<ProxyUrl>,

@@ -86,8 +86,8 @@ targets!(
     host_firewall,
     conntrack,
     netlink,
-    counters,
     trace,
+    counters,
 );
 
 #[test]

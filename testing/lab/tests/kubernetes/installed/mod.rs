@@ -92,7 +92,9 @@ fn readme() -> [Vec<String>; 4] {
 /// The shell blocks in one section of a documentation page.
 fn shell_blocks(page: &str, section: &str) -> Vec<String> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page)).unwrap();
-    let section = text.split("\n## ").find(|text| text.starts_with(section)).unwrap();
+    let sections = || text.split("\n## ");
+    let subsections = sections().flat_map(|text| text.split("\n### "));
+    let section = sections().chain(subsections).find(|text| text.starts_with(section)).unwrap();
     section.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
 }
 

@@ -44,6 +44,7 @@ fn two_clusters_are_one_mesh_and_neither_needs_the_other() {
     west.wait_for_answers("app=web", 1);
     assert_eq!(clusters(lab.host(WEST)).len(), 2);
     reach_each_other(&east, &west);
+    rotate_the_secret(&east, &west);
     a_service_leads_to_the_other_cluster(&east, &west);
     policy_applies_through_the_service(&east, &west);
     plain_hosts_join(&east, &west, &lab);
@@ -54,12 +55,29 @@ fn two_clusters_are_one_mesh_and_neither_needs_the_other() {
 
 /// Follows the guide, but with `helm template`: an API server built with plain Go reports no version.
 fn join(east: &Cluster<'_>, west: &Cluster<'_>) {
-    let [invite, join]: [String; 2] =
+    let [block]: [String; 1] =
         shell_blocks("docs/guides/multi-cluster.md", "Join a second cluster").try_into().unwrap();
-    let invitation = east.shell(&[invite]);
-    let join =
-        join.replace("INVITATION", invitation.trim()).replace("helm install", "helm template --kube-version 1.34");
-    west.shell(&[format!("{} | kubectl apply -f -", join.trim())]);
+    let (create, install) = block.trim().split_once('\n').unwrap();
+    let token = east.shell(&[create.replace(" --context east", "").replace(" > token", "")]);
+    let install =
+        install.replace("helm install", "helm template --kube-version 1.34").replace(" --kube-context west", "");
+    let install = install.replace("join=token", "join=/dev/stdin");
+    west.shell(&[format!("echo '{}' | {install} | kubectl apply -f -", token.trim())]);
+}
+
+/// Both clusters store the new secret, and their pods stay connected.
+fn rotate_the_secret(east: &Cluster<'_>, west: &Cluster<'_>) {
+    let stored = |cluster: &Cluster<'_>| {
+        cluster.kubectl(&["-n", "kube-system", "get", "secret", "meshwork", "-o", "jsonpath={.data.secret}"])
+    };
+    let before = stored(east);
+    west.shell(&["kubectl meshwork secret rotate --timeout 2m".to_owned()]);
+    eventually(TIMEOUT, "the new secret in both clusters", || {
+        let is_updated = stored(east) != before && stored(east) == stored(west);
+        Ok(if is_updated { Progress::Done(()) } else { Progress::Missing("a Secret is outdated".to_owned()) })
+    })
+    .unwrap();
+    reach_each_other(east, west);
 }
 
 /// Names of clusters as a host sees them.
@@ -166,7 +184,7 @@ echo left
 
 /// Hosts behind different NAT types and pods of both clusters reach each other.
 fn plain_hosts_join(east: &Cluster<'_>, west: &Cluster<'_>, lab: &Lab) {
-    let invitation = east.shell(&shell_blocks("docs/guides/multi-cluster.md", "Join a second cluster")[..1]);
+    let invitation = east.shell(&["kubectl meshwork invite".to_owned()]);
     let pods = [(east, EAST[0]), (west, WEST)].map(|(cluster, host)| (cluster, pod_on(cluster, host)));
     let mut reached: Vec<String> = pods.iter().map(|(_, (_, addresses))| addresses[0].clone()).collect();
     let go = lab.host(WEST).directory().join("go");

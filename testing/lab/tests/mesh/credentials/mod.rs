@@ -3,6 +3,7 @@
 mod revocation;
 mod rotation;
 mod tokens;
+mod without_udp;
 
 use std::fs;
 use std::time::Duration;
