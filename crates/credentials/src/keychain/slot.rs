@@ -71,9 +71,10 @@ impl Slot {
         }
     }
 
-    /// The live members that have not reached `phase` with the newest secret.
+    /// The live members that have not reached `phase` with the newest secret. Older releases never will, and are left out.
     pub(super) fn lagging<'a>(&'a self, peers: &'a [Peer], phase: Phase) -> impl Iterator<Item = PeerId> + 'a {
-        self.live(peers).filter(move |peer| peer.phase(self.keyring.key_id()) < Some(phase)).map(|peer| peer.id)
+        let taking_part = self.live(peers).filter(|peer| peer.statuses.is_some());
+        taking_part.filter(move |peer| peer.phase(self.keyring.key_id()) < Some(phase)).map(|peer| peer.id)
     }
 
     fn live<'a>(&'a self, peers: &'a [Peer]) -> impl Iterator<Item = &'a Peer> {
