@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -34,7 +35,8 @@ pub struct ControlQueue {
     waiting: Mutex<Waiting>,
     dropped: AtomicU64,
     inbound_probes: InboundProbes,
-    streams: OnceLock<Arc<dyn StreamSink>>,
+    /// The wrapper keeps the auto traits that this type was released with.
+    streams: OnceLock<AssertUnwindSafe<Arc<dyn StreamSink>>>,
 }
 
 #[derive(Default)]
@@ -61,7 +63,7 @@ impl ControlQueue {
 
     /// Sends the datagrams for stream addresses to `sink`.
     pub(crate) fn attach_streams(&self, sink: Arc<dyn StreamSink>) {
-        self.streams.get_or_init(|| sink);
+        self.streams.get_or_init(|| AssertUnwindSafe(sink));
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
