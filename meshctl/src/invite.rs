@@ -37,14 +37,13 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
     let secret =
         Secret::parse_hex(&secret).with_context(|| format!("{} does not contain a valid secret", file.display()))?;
     let report: StatusReport = client.get("/v1/status")?;
-    let listeners = report.tcp_fallback.map(|fallback| fallback.listeners).unwrap_or_default();
     // The file may be read-only and older than a rotation. Daemons of earlier releases lack the route.
     let exported = client.post::<_, ExportedSecrets>("/v1/secret/export", &Done {}).ok();
     let newest =
         exported.and_then(|exported| Secret::parse_hex(&exported.successor(None, secret.key_id())?.secret).ok());
     let secret = newest.unwrap_or(secret);
     let members = match arguments.address.is_empty() {
-        true => with_tcp_listeners(addresses(&client.get::<Peers>("/v1/peers")?.peers), listeners),
+        true => default_addresses(client, &report)?,
         false => arguments.address.clone(),
     };
     if members.is_empty() {
@@ -60,8 +59,14 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
     text_to_stdout(&format!("{}\n", *text))
 }
 
+/// Where new nodes reach the mesh, over UDP or TCP.
+pub(crate) fn default_addresses(client: &Client, report: &StatusReport) -> anyhow::Result<Vec<String>> {
+    let listeners = report.tcp_fallback.as_ref().map(|fallback| fallback.listeners.clone()).unwrap_or_default();
+    Ok(with_tcp_listeners(addresses(&client.get::<Peers>("/v1/peers")?.peers), listeners))
+}
+
 /// The first IPv4 and IPv6 address of live peers, starting with this node.
-pub(crate) fn addresses(peers: &[Peer]) -> Vec<String> {
+fn addresses(peers: &[Peer]) -> Vec<String> {
     let live = peers.iter().filter(|peer| peer.is_self || peer.state == PeerState::Alive);
     let both = live.flat_map(|peer| {
         let of =

@@ -4,7 +4,7 @@ use anyhow::bail;
 use clap::Subcommand;
 use meshwork_api::client::Client;
 use meshwork_api::credentials::{CreatedToken, TokenRequest, TokenRevocation, Tokens};
-use meshwork_api::model::{Done, Peers};
+use meshwork_api::model::Done;
 use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
 
 use crate::cli::Global;
@@ -28,7 +28,7 @@ pub(crate) enum TokenCommand {
         /// Cluster that joiners belong to; if it has its own secret, they get only that
         #[arg(long, value_name = "NAME")]
         cluster: Option<String>,
-        /// Address at which joiners reach the mesh, as HOST or HOST:PORT; repeatable [default: addresses of live peers]
+        /// Address at which joiners reach the mesh, as HOST or HOST:PORT; repeatable [default: live peers and TCP listeners]
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         address: Vec<String>,
     },
@@ -45,7 +45,7 @@ pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> a
     match command {
         TokenCommand::Create { ttl, uses, cluster, address } => {
             let addresses = match address.is_empty() {
-                true => invite::addresses(&client.get::<Peers>("/v1/peers")?.peers),
+                true => invite::default_addresses(client, &client.get("/v1/status")?)?,
                 false => address.clone(),
             };
             if addresses.is_empty() {

@@ -1,4 +1,4 @@
-//! The frames of a credential exchange, a short QUIC connection with one stream.
+//! The frames of a credential exchange, a short QUIC or TLS connection with one stream.
 //!
 //! A join: [`Hello::Join`], the admission answer, a [`crate::ledger::Claim`], and a [`JoinReply`].
 //!

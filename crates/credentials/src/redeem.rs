@@ -34,14 +34,18 @@ pub enum RedeemError {
     Failed(String),
 }
 
-/// Exchanges a token for a grant. Blocks for up to about 20 s.
+/// The environment variables that configure the exchange over TCP.
+pub const VARIABLES: [&str; 6] =
+    ["MESHD_TCP_FALLBACK", "MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"];
+
+/// Exchanges a token for a grant. Blocks for up to about 20 s. `variables` are added to this process's environment for the exchange.
 ///
 /// # Errors
 /// [`RedeemError`] names the cause.
-pub fn redeem(token: &Token, claim: Claim) -> Result<Grant, RedeemError> {
+pub fn redeem(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Grant, RedeemError> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let path = beside.unwrap_or_else(|| PathBuf::from(DAEMON));
-    let output = run(&path, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
+    let output = run(&path, variables, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
     let output = output.map_err(|source| RedeemError::Daemon { path, source })?;
     if !output.status.success() {
         return Err(RedeemError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
@@ -49,8 +53,9 @@ pub fn redeem(token: &Token, claim: Claim) -> Result<Grant, RedeemError> {
     Grant::parse(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
 }
 
-fn run(daemon: &Path, input: &[u8]) -> io::Result<std::process::Output> {
+fn run(daemon: &Path, variables: &[(&str, String)], input: &[u8]) -> io::Result<std::process::Output> {
     let mut command = Command::new(daemon);
+    command.envs(variables.iter().cloned());
     let mut child =
         command.arg(SUBCOMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     // If the program exits without reading, its own message is the useful one.

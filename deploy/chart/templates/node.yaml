@@ -35,6 +35,10 @@ spec:
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
+        {{- with (.Values.tcpFallback).proxySecret }}
+        # For redeeming a join token.
+        - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+        {{- end }}
         # On some distributions, root does not own the CNI plugin directory.
         securityContext: &files { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
         volumeMounts:

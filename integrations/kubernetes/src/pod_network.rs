@@ -89,10 +89,17 @@ pub(crate) async fn agree(
 
 /// The ranges in `MESHD_IPAM_RANGE`, which override all others.
 pub(crate) async fn configured_ranges(client: &Client, namespace: &str) -> Result<Vec<IpNet>, ClusterError> {
-    let map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(SETTINGS).await;
-    let map = map.map_err(ClusterError::request("get ConfigMap meshwork"))?;
-    let text = map.and_then(|map| map.data?.remove("MESHD_IPAM_RANGE")).unwrap_or_default();
+    let text = daemon_variables(client, namespace).await?.remove("MESHD_IPAM_RANGE").unwrap_or_default();
     Ok(meshwork_settings::list_items(&text).flat_map(str::parse).collect())
+}
+
+/// The environment variables that the ConfigMap gives to `meshd`.
+pub(crate) async fn daemon_variables(
+    client: &Client,
+    namespace: &str,
+) -> Result<BTreeMap<String, String>, ClusterError> {
+    let map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(SETTINGS).await;
+    Ok(map.map_err(ClusterError::request("get ConfigMap meshwork"))?.and_then(|map| map.data).unwrap_or_default())
 }
 
 /// The network that this node's daemon has already run with.

@@ -56,12 +56,12 @@ impl Secrets {
 /// Reads the cluster's secrets. An empty Secret is initialized from the token or invitation, else from `file`, else randomly. The first
 /// writer wins.
 pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> Result<Secrets, ClusterError> {
-    let secrets: Api<SecretObject> = Api::namespaced(client, namespace);
+    let secrets: Api<SecretObject> = Api::namespaced(client.clone(), namespace);
     let own = std::fs::read_to_string(file).ok().and_then(|text| Secret::parse_hex(text.trim()).ok());
     let mut waits = own.is_none();
     loop {
         let found = secrets.get(SECRET).await.map_err(ClusterError::request("get Secret meshwork"))?;
-        if let Some(next) = token::advance(&found, own.as_ref()).await? {
+        if let Some(next) = token::advance(&client, namespace, &found, own.as_ref()).await? {
             replace(&secrets, &next).await?;
             continue;
         }

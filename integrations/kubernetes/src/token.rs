@@ -2,16 +2,18 @@
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
+use kube::Client;
 use meshwork_api::credentials::SharedSecret;
 use meshwork_credentials::grant::{Grant, JoinSettings};
 use meshwork_credentials::ledger::Claim;
-use meshwork_credentials::redeem::redeem;
+use meshwork_credentials::redeem::{VARIABLES, redeem};
 use meshwork_credentials::token::Token;
 use meshwork_identity::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::error::ClusterError;
+use crate::pod_network::daemon_variables;
 use crate::secret::{JOIN, REPLACED, USED};
 
 /// Key of the random value with which all nodes redeem the token, so that the cluster counts as one use.
@@ -48,7 +50,12 @@ pub(crate) fn cluster_secrets(object: &SecretObject) -> Result<Vec<SharedSecret>
 
 /// Takes the next step of redeeming the Secret's token, and returns the Secret to store. `None` if there is nothing to do. `own` is the
 /// secret on this node's disk.
-pub(crate) async fn advance(object: &SecretObject, own: Option<&Secret>) -> Result<Option<SecretObject>, ClusterError> {
+pub(crate) async fn advance(
+    client: &Client,
+    namespace: &str,
+    object: &SecretObject,
+    own: Option<&Secret>,
+) -> Result<Option<SecretObject>, ClusterError> {
     let text = String::from_utf8_lossy(value(object, JOIN).unwrap_or_default());
     if !Token::is_meant(&text) || value(object, SETTINGS).is_some() && value(object, USED).is_some() {
         return Ok(None);
@@ -61,7 +68,13 @@ pub(crate) async fn advance(object: &SecretObject, own: Option<&Secret>) -> Resu
         set(&mut next, CLAIM, json!(claim).to_string());
         return Ok(Some(next));
     };
-    let grant = tokio::task::spawn_blocking(move || redeem(&token, claim)).await.map_err(std::io::Error::other)?;
+    // This container does not get the ConfigMap as its environment, or HTTPS_PROXY would apply to the API server too. As in the
+    // daemon's container, the pod's own variables win.
+    let mut configured = daemon_variables(client, namespace).await?;
+    let unset = VARIABLES.into_iter().filter(|name| std::env::var_os(name).is_none());
+    let variables: Vec<_> = unset.filter_map(|name| Some((name, configured.remove(name)?))).collect();
+    let grant =
+        tokio::task::spawn_blocking(move || redeem(&token, claim, &variables)).await.map_err(std::io::Error::other)?;
     let Grant { secret, cluster_secrets, settings } = grant.map_err(|error| ClusterError::Token(error.to_string()))?;
     let stored = value(object, USED).and_then(|text| Secret::parse_hex(&String::from_utf8_lossy(text)).ok());
     let is_same_mesh = |old: &Secret| *old.to_hex() == secret.secret || secret.replaces.contains(&old.key_id());

@@ -90,6 +90,7 @@ fn start(global: &Global, client: &Client, paths: &InstallPaths, arguments: &Joi
         ))?;
         return Ok(true);
     }
+    warn_of_shell_proxy(paths);
     service::enable(paths)?;
     if arguments.no_wait {
         text_to_stdout("started: see `meshctl status --wait` for the result\n")?;
@@ -100,6 +101,20 @@ fn start(global: &Global, client: &Client, paths: &InstallPaths, arguments: &Joi
     }
     text_to_stdout("joined: see `meshctl status`\n")?;
     Ok(true)
+}
+
+/// A token is redeemed through the shell's proxy, which the service does not inherit.
+fn warn_of_shell_proxy(paths: &InstallPaths) {
+    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty() && value != "none");
+    if let Some(name) = ["MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy"].into_iter().find(is_set)
+        && !paths.environment().exists()
+    {
+        eprintln!(
+            "meshctl: warning: the service does not inherit {name}; if this host reaches the mesh only through that proxy, \
+             set MESHD_TCP_PROXY in {}",
+            paths.environment().display()
+        );
+    }
 }
 
 /// Writes the secret and the configuration. Fails without changes if either conflicts with an existing file.

@@ -27,6 +27,11 @@ impl InstallPaths {
         self.0.join("etc/meshwork/meshd.toml")
     }
 
+    /// The service's environment variables.
+    pub(super) fn environment(&self) -> PathBuf {
+        self.0.join("etc/meshwork/meshd.env")
+    }
+
     /// The daemon's default secret file.
     pub(super) fn secret(&self) -> PathBuf {
         self.0.join("var/lib/meshwork/secret")

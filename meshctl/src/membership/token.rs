@@ -47,7 +47,7 @@ pub(super) fn expand(
     if arguments.secret_file.is_some() {
         bail!("a join token cannot be combined with --secret-file");
     }
-    let Grant { secret, cluster_secrets, settings } = redeem(&Token::parse(&text)?, claim(paths)?)?;
+    let Grant { secret, cluster_secrets, settings } = redeem(&Token::parse(&text)?, claim(paths)?, &[])?;
     if let (Some(named), Some(given)) = (&settings.cluster, &arguments.cluster)
         && named != given
     {

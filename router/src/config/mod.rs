@@ -5,6 +5,7 @@
 mod datapath;
 mod defaults;
 mod dns;
+pub(crate) mod environment_file;
 mod flags;
 mod help;
 mod host;

@@ -69,6 +69,15 @@ pub(crate) struct TcpConfig {
 }
 
 impl TcpSettings {
+    /// The settings for outbound connections in `variable`, for a process that parses no command line.
+    pub(crate) fn of_client(variable: impl Fn(&str) -> Option<String>) -> Result<TcpConfig, ConfigError> {
+        let setting = |name| variable(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
+        let mode = setting("MESHD_TCP_FALLBACK").map(|text| Mode::from_str(&text, true)).transpose();
+        let mode = mode.map_err(|_| ConfigError::value("--tcp-fallback", "expected auto or off"))?;
+        let tcp_proxy = setting("MESHD_TCP_PROXY").map(ProxyUrl);
+        Self { tcp_fallback: mode.unwrap_or_default(), tcp_proxy, ..Self::default() }.resolve(&variable)
+    }
+
     /// `variable` reads the environment.
     pub(crate) fn resolve(&self, variable: impl Fn(&str) -> Option<String>) -> Result<TcpConfig, ConfigError> {
         if !self.tcp_advertise.is_empty() && self.tcp_listen.is_none() {

@@ -1,23 +1,29 @@
 //! `meshd redeem-token`: the joiner's side of a token exchange. [`meshwork_credentials::redeem`] runs it.
+//!
+//! Each address is tried over UDP and then, as the daemon would, over TCP.
 
+use std::env;
 use std::io::{self, Read as _, Write as _};
+use std::pin::pin;
 use std::time::Duration;
 
 use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{MAX_TOKEN_BYTES, Token};
-use meshwork_identity::Secrets;
 use meshwork_identity::admission::{Dialler, Refused};
+use meshwork_identity::{Identity, Secrets};
 use meshwork_wire::frame;
+use quinn::ConnectionError;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::EXCHANGE_TIMEOUT;
-use crate::config::Target;
+use crate::config::{Target, TcpSettings, environment_file};
+use crate::fallback::{TcpExchangeDialer, UDP_HEAD_START};
 use crate::peering::control::dialer::TargetKey;
-use crate::peering::control::{ExchangeDialer, LinkError};
+use crate::peering::control::{Exchange, ExchangeDialer, LinkError};
 
 /// Delay between the attempts at successive addresses. They overlap, so that dead addresses cost little.
 const STAGGER: Duration = Duration::from_millis(300);
@@ -27,6 +33,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The longest text of a member that is shown.
 const MAX_REASON_CHARS: usize = 400;
+
+const NO_ANSWER: &str = "no answer over UDP";
+const NO_ANSWER_REMEDY: &str = "check that meshd is running there and its UDP port is open, or set --tcp-listen on a member \
+                                and create another token";
 
 /// Reads a claim and a token from standard input, and writes the grant to standard output.
 ///
@@ -52,40 +62,96 @@ pub fn redeem_token() -> Result<(), String> {
 }
 
 async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
-    let dialer = ExchangeDialer::standalone().map_err(|error| format!("cannot open a UDP socket: {error}"))?;
-    let mut attempts = JoinSet::new();
+    let (dialers, mut attempts) = (Dialers::new()?, JoinSet::new());
     for (position, address) in (0..).zip(token.addresses()) {
-        let (target, dialer, token) = (TargetKey::Named(Target::parse(address)?), dialer.clone(), token.clone());
+        let (target, dialers, token) = (Target::parse(address)?, dialers.clone(), token.clone());
         attempts.spawn(async move {
-            sleep(STAGGER * position).await;
-            let reply = timeout(EXCHANGE_TIMEOUT, ask(&dialer, &target, &token, claim)).await;
-            (target, reply.unwrap_or(Err(LinkError::Slow)))
+            let failed = |error: LinkError| vec![format!("{target}: {}", explain(&error))];
+            let attempt = async {
+                let exchange = dialers.connect(&target, STAGGER * position).await?;
+                ask(exchange, &token, claim).await.map_err(failed)
+            };
+            match timeout(STAGGER * position + EXCHANGE_TIMEOUT, attempt).await {
+                Ok(Ok(JoinReply::Granted(json))) => Ok(Grant::parse(&Zeroizing::new(json)).map_err(str::to_owned)),
+                Ok(Ok(JoinReply::Refused(reason))) => Ok(Err(printable(&reason))),
+                Ok(Ok(JoinReply::Failed(reason))) => Err(vec![format!("{target}: {}", printable(&reason))]),
+                Ok(Err(failures)) => Err(failures),
+                Err(_) => Err(failed(LinkError::Slow)),
+            }
         });
     }
     let mut failures = Vec::new();
     let result = loop {
-        match attempts.join_next().await {
-            Some(Ok((_, Ok(JoinReply::Granted(json))))) => {
-                break Grant::parse(&Zeroizing::new(json)).map_err(Into::into);
+        match attempts.join_next().await.map(|joined| joined.unwrap_or_else(|error| Err(vec![error.to_string()]))) {
+            Some(Ok(verdict)) => break verdict,
+            // All addresses share a proxy's errors.
+            Some(Err(mut new)) => {
+                new.retain(|failure| !failures.contains(failure));
+                failures.extend(new);
             }
-            Some(Ok((_, Ok(JoinReply::Refused(reason))))) => break Err(printable(&reason)),
-            Some(Ok((target, Ok(JoinReply::Failed(reason))))) => {
-                failures.push(format!("{target}: {}", printable(&reason)));
+            None if failures.iter().all(|failure: &String| failure.ends_with(NO_ANSWER)) => {
+                break Err(format!("{}; {NO_ANSWER_REMEDY}", failures.join("; ")));
             }
-            Some(Ok((target, Err(error)))) => failures.push(format!("{target}: {}", explain(&error))),
-            Some(Err(error)) => failures.push(error.to_string()),
             None => break Err(failures.join("; ")),
         }
     };
     attempts.shutdown().await;
-    let _ = timeout(CLOSE_TIMEOUT, dialer.wait_idle()).await;
+    let _ = timeout(CLOSE_TIMEOUT, dialers.udp.wait_idle()).await;
     let mut grant = result?;
     grant.settings.peers = token.addresses().to_vec();
     Ok(grant)
 }
 
-async fn ask(dialer: &ExchangeDialer, target: &TargetKey, token: &Token, claim: Claim) -> Result<JoinReply, LinkError> {
-    let mut exchange = dialer.connect(target).await?;
+/// Both transports, with one temporary identity.
+#[derive(Clone)]
+struct Dialers {
+    udp: ExchangeDialer,
+    /// `None` if the TCP fallback is off.
+    tcp: Option<TcpExchangeDialer>,
+}
+
+impl Dialers {
+    fn new() -> Result<Self, String> {
+        // The service's variables win, because the daemon will have to connect with those.
+        let service = environment_file::read()?;
+        let config = TcpSettings::of_client(|name| service.get(name).cloned().or_else(|| env::var(name).ok()));
+        let config = config.map_err(|error| error.to_string())?;
+        let mut seed = [0; 32];
+        crate::random::fill(&mut seed);
+        let identity = Identity::from_seed(seed);
+        let udp =
+            ExchangeDialer::standalone(&identity).map_err(|error| format!("cannot open a UDP socket: {error}"))?;
+        let tcp = config.dials.then(|| TcpExchangeDialer::new(&identity, config.proxy)).transpose();
+        Ok(Self { udp, tcp: tcp.map_err(|error| error.to_string())? })
+    }
+
+    /// Returns the first connection that succeeds, or the errors that are worth showing. UDP starts after `delay`.
+    async fn connect(&self, target: &Target, delay: Duration) -> Result<Exchange, Vec<String>> {
+        let mut udp = pin!(async {
+            sleep(delay).await;
+            let connected = self.udp.connect(&TargetKey::Named(target.clone())).await;
+            connected.map_err(|error| Some(format!("{target}: {}", explain(&error))))
+        });
+        let mut tcp = pin!(async {
+            let Some(dialer) = &self.tcp else { return Err(None) };
+            sleep(UDP_HEAD_START).await;
+            let connected = dialer.connect(target).await;
+            connected.map_err(|error| (!error.is_expected_of(target)).then(|| printable(&error.to_string())))
+        });
+        let (first, is_udp) = tokio::select! {
+            result = &mut udp => (result, true),
+            result = &mut tcp => (result, false),
+        };
+        let error = match first {
+            Ok(exchange) => return Ok(exchange),
+            Err(error) => error,
+        };
+        let second = if is_udp { tcp.await } else { udp.await };
+        second.map_err(|other| error.into_iter().chain(other).collect())
+    }
+}
+
+async fn ask(mut exchange: Exchange, token: &Token, claim: Claim) -> Result<JoinReply, LinkError> {
     let key = Secrets::new(vec![token.key()]).expect("one secret is a valid list");
     let (proof, opening) = Dialler::new(&key, exchange.channel())?;
     exchange.send(&frame::encode(&Hello::Join { issuer: token.issuer(), id: token.id(), opening })).await?;
@@ -102,6 +168,7 @@ fn explain(error: &LinkError) -> String {
             "the token is for another mesh, or the secret was rotated since; create another with `meshctl token create`"
                 .to_owned()
         }
+        LinkError::Connection(ConnectionError::TimedOut) => NO_ANSWER.to_owned(),
         LinkError::Rejected(Refused::Version) => "this node does not support join tokens; upgrade it".to_owned(),
         other => printable(&other.to_string()),
     }

@@ -66,7 +66,7 @@ impl Credentials {
                     // A malformed request fails at once.
                     Ok(Hello::Join { .. }) | Err(_) => Kind::Join,
                 },
-                ExchangeEvent::SecretMismatch(_) => Kind::Dial,
+                ExchangeEvent::SecretMismatch(_) | ExchangeEvent::TcpSecretMismatch(_) => Kind::Dial,
             };
             let Some(permit) = pools.acquire(kind) else { continue };
             let credentials = Arc::clone(&self);
@@ -84,6 +84,7 @@ impl Credentials {
         match event {
             ExchangeEvent::Inbound(exchange, hello) => self.answer(*exchange, &hello).await,
             ExchangeEvent::SecretMismatch(target) => self.rotator.dial(&target).await,
+            ExchangeEvent::TcpSecretMismatch(exchange) => self.rotator.synchronize(*exchange).await,
         }
     }
 

@@ -212,7 +212,11 @@ impl Rotator {
 
     /// Exchanges keyrings with the node at `target`.
     pub(super) async fn dial(&self, target: &TargetKey) -> Result<(), LinkError> {
-        let mut exchange = self.dialer.connect(target).await?;
+        self.synchronize(self.dialer.connect(target).await?).await
+    }
+
+    /// Exchanges keyrings on a connection that this node has opened.
+    pub(super) async fn synchronize(&self, mut exchange: Exchange) -> Result<(), LinkError> {
         let peer = exchange.channel().theirs.peer_id();
         let standing = self.state.lock().await.keychain.offer(peer).map(drop);
         if standing == Err(Denied::Revoked) {
@@ -231,14 +235,14 @@ impl Rotator {
         exchange.finish(&Zeroizing::new(frame::encode(&keyrings))).await
     }
 
-    /// The other side of [`Self::dial`].
+    /// The other side of [`Self::synchronize`].
     pub(super) async fn answer(&self, mut exchange: Exchange) -> Result<(), LinkError> {
         let offer = self.state.lock().await.keychain.offer(exchange.channel().theirs.peer_id());
         match offer {
             Ok(keyrings) => exchange.send(&Zeroizing::new(frame::encode(&keyrings))).await?,
             Err(denied) => {
                 let refused = if denied == Denied::Revoked { Refused::CutOff } else { Refused::WrongSecret };
-                exchange.refuse(&refused);
+                exchange.refuse(&refused).await;
                 return Err(refused.into());
             }
         }

@@ -187,7 +187,7 @@ impl Tokens {
         match Acceptor::new(&key, exchange.channel()).and_then(|acceptor| acceptor.receive(opening)) {
             Ok((answer, _)) => exchange.send(&answer).await?,
             Err(refused) => {
-                exchange.refuse(&refused);
+                exchange.refuse(&refused).await;
                 return Err(refused.into());
             }
         }

@@ -2,7 +2,6 @@
 
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use meshwork_wire::PeerId;
@@ -13,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zeroize::Zeroizing;
 
 use super::error::TcpError;
-use super::handshake::{Authenticated, Handshaker, Identified};
-use crate::config::{Proxy, Target};
+use super::handshake::{Authenticated, Handshaker, Identified, TlsClient};
+use crate::config::{DEFAULT_PORT, Proxy, Target};
 
 /// For one address up to the end of the TLS handshake, and again for the proof of the secret.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,27 +24,49 @@ const STAGGER: Duration = Duration::from_millis(250);
 /// Addresses that are tried for one name.
 const MAX_ADDRESSES: usize = 8;
 
+const HTTPS_PORT: u16 = 443;
+
 /// Limits of a proxy's response.
 const MAX_RESPONSE_BYTES: usize = 8192;
 const MAX_RESPONSE_HEADERS: usize = 64;
 
-/// Connects to the first of `targets` that answers, and is `member` if that is given. The error is the first target's.
+/// Where a node without links looks for a listener: also on port 443, if `target` was given without a port.
+pub(super) fn with_https(target: &Target, proxy: Option<&Proxy>) -> Vec<Target> {
+    let mut targets = vec![target.clone()];
+    if target.port == DEFAULT_PORT {
+        // The first one's error is reported, and most proxies allow only HTTPS.
+        targets.insert(proxy.is_none().into(), Target { port: HTTPS_PORT, ..target.clone() });
+    }
+    targets
+}
+
+/// Like [`reach`], and then proves the secret.
 pub(super) async fn connect(
-    handshaker: &Arc<Handshaker>,
+    handshaker: &Handshaker,
     proxy: Option<&Proxy>,
     targets: Vec<Target>,
     member: Option<PeerId>,
 ) -> Result<Authenticated, TcpError> {
+    let identified = reach(&handshaker.client, proxy, targets, member).await?;
+    timeout(CONNECT_TIMEOUT, handshaker.authenticate(identified)).await.unwrap_or(Err(TcpError::Silent))
+}
+
+/// Connects to the first of `targets` that answers, and is `member` if that is given. The error is the first target's.
+pub(super) async fn reach(
+    client: &TlsClient,
+    proxy: Option<&Proxy>,
+    targets: Vec<Target>,
+    member: Option<PeerId>,
+) -> Result<Identified, TcpError> {
     let mut attempts = JoinSet::new();
     for (turn, target) in (0..).zip(targets) {
-        let (handshaker, proxy) = (Arc::clone(handshaker), proxy.filter(|proxy| proxy.serves(&target)).cloned());
+        let (client, proxy) = (client.clone(), proxy.filter(|proxy| proxy.serves(&target)).cloned());
         attempts.spawn(async move {
             sleep(STAGGER * turn).await;
-            identify(&handshaker, proxy, target, member).await.map_err(|error| (turn, error))
+            identify(&client, proxy, target, member).await.map_err(|error| (turn, error))
         });
     }
-    let identified = first_success(attempts).await.map_err(|error| error.unwrap_or(TcpError::Closed))?;
-    timeout(CONNECT_TIMEOUT, handshaker.authenticate(identified)).await.unwrap_or(Err(TcpError::Silent))
+    first_success(attempts).await.map_err(|error| error.unwrap_or(TcpError::Closed))
 }
 
 /// The first result that is not an error, or else the error of the earliest turn. Other attempts are cancelled.
@@ -61,7 +82,7 @@ async fn first_success<T: 'static, E: 'static>(mut attempts: JoinSet<Result<T, (
 }
 
 async fn identify(
-    handshaker: &Handshaker,
+    client: &TlsClient,
     proxy: Option<Proxy>,
     target: Target,
     member: Option<PeerId>,
@@ -84,7 +105,7 @@ async fn identify(
             }
         }
     };
-    let identified = timeout_at(deadline, handshaker.identify(socket, &target)).await;
+    let identified = timeout_at(deadline, client.identify(socket, &target)).await;
     match identified.map_err(|_| TcpError::Tls(target.clone(), timed_out()))?? {
         identified if member.is_some_and(|member| member != identified.peer()) => Err(TcpError::OtherNode(target)),
         identified => Ok(identified),

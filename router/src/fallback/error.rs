@@ -4,10 +4,10 @@ use std::io;
 
 use meshwork_identity::admission::Refused;
 
-use crate::config::Target;
+use crate::config::{DEFAULT_PORT, Target};
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TcpError {
+pub(crate) enum TcpError {
     #[error("cannot connect to {0}: {1}; check that meshd runs there with --tcp-listen and that the port is open")]
     Connect(Target, io::Error),
     #[error("cannot connect through the proxy {0}: {1}; check --tcp-proxy or HTTPS_PROXY")]
@@ -39,6 +39,11 @@ pub(super) enum TcpError {
 }
 
 impl TcpError {
+    /// Whether it says nothing beyond UDP's error for this configured peer. Most peers have no listener.
+    pub(crate) fn is_expected_of(&self, target: &Target) -> bool {
+        matches!(self, Self::Connect(..)) && target.port == DEFAULT_PORT
+    }
+
     /// Whether the other end proved in the TLS handshake that it has this node's key.
     pub(super) fn is_own_identity(&self) -> bool {
         matches!(self, Self::Refused(Refused::OwnIdentity))

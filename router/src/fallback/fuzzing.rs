@@ -9,7 +9,8 @@ use super::connect::parse_status;
 use super::frame::{Header, SendQueue};
 use super::handshake::parse_reply;
 use super::listeners::ListenerRecord;
-use crate::config::{Proxy, Target};
+use crate::config::{Proxy, Target, environment_file};
+use crate::peering::control::parse_exchange_header;
 
 /// Gives the same bytes to every parser, and panics if a result is inconsistent.
 pub fn parse_tcp_fallback_input(bytes: &[u8]) {
@@ -22,12 +23,16 @@ pub fn parse_tcp_fallback_input(bytes: &[u8]) {
         assert!(bytes.starts_with(&encoded));
     }
     assert!(parse_reply(bytes).ok().is_none_or(|answer| answer.len() < bytes.len()));
+    assert!(
+        bytes.first_chunk().and_then(|head| parse_exchange_header(*head, 256).ok()).is_none_or(|length| length <= 256)
+    );
     assert!(parse_status(bytes).ok().flatten().is_none_or(|status| status < 1000));
     let is_one_word = |text: &str| text.chars().all(|c| c.is_ascii_graphic());
     if let Ok(record) = frame::decode::<ListenerRecord>(bytes, bytes.len()) {
         assert!(record.targets().iter().all(|target| is_one_word(&target.to_string())));
     }
     let text = String::from_utf8_lossy(bytes);
+    assert!(environment_file::parse(&text).iter().all(|(name, value)| name.len() + value.len() < text.len()));
     let (url, exceptions) = text.split_once('\n').unwrap_or((&text, ""));
     if let Ok(proxy) = Proxy::parse(url, exceptions) {
         assert!(is_one_word(&proxy.address().to_string()) && proxy.credentials().is_none_or(is_one_word));

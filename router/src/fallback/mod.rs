@@ -8,10 +8,12 @@
 //! - [`planner`], [`links`]: when to connect, to move a control link and to disconnect
 //! - [`worker`], [`accept`], [`connect`], [`handshake`]: the thread that sets up connections
 //! - [`streams`], [`frame`]: established connections
+//! - [`exchange`]: the connection of a joiner, which has a token and no secret
 
 mod accept;
 mod connect;
 mod error;
+mod exchange;
 mod frame;
 pub(crate) mod fuzzing;
 mod handshake;
@@ -32,21 +34,24 @@ use meshwork_api::model::Direction;
 use meshwork_identity::{Identity, Secrets};
 use meshwork_tunnel::{StreamInput, Tunnel, is_stream_address, stream_address};
 use meshwork_wire::PeerId;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
+use self::connect::with_https;
 use self::error::TcpError;
+pub(crate) use self::exchange::TcpExchangeDialer;
 use self::handshake::Handshaker;
 use self::links::{Action, Link, Usage};
 use self::listeners::Listeners;
 pub(crate) use self::listeners::TcpListeners;
+pub(crate) use self::planner::UDP_HEAD_START;
 use self::planner::{Key, Need, Planner};
 use self::streams::Streams;
 use self::worker::{Report, Worker};
-use crate::config::{DEFAULT_PORT, Target, TcpConfig};
+use crate::config::TcpConfig;
 use crate::membership::{Mesh, StoreWriter};
 use crate::paths::report::direct_endpoint;
-use crate::peering::control::ControlQueue;
 use crate::peering::control::dialer::TargetKey;
+use crate::peering::control::{ControlQueue, ExchangeEvent};
 use crate::peering::manager::Peering;
 use crate::random::jitter;
 
@@ -54,9 +59,6 @@ use crate::random::jitter;
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 /// With listeners in the mesh, also at least this often. Heartbeats normally come first.
 const MAX_INTERVAL: Duration = Duration::from_millis(1100);
-
-/// An isolated node also tries this port of a peer that was configured without one.
-const HTTPS_PORT: u16 = 443;
 
 /// How long a listener that UDP has reached is not taken as a standby relay.
 const UDP_MEMORY: Duration = Duration::from_secs(600);
@@ -71,6 +73,7 @@ pub(crate) struct Fallback {
     streams: Arc<Streams>,
     input: StreamInput,
     changed: Arc<Notify>,
+    exchanges: Option<mpsc::Sender<ExchangeEvent>>,
     /// Started on first use.
     worker: Option<Worker>,
     /// Why this node does not listen or dial.
@@ -92,6 +95,7 @@ impl Fallback {
         identity: Arc<Identity>,
         mesh: &Mesh,
         (tunnel, control): (&Tunnel, &ControlQueue),
+        exchanges: Option<mpsc::Sender<ExchangeEvent>>,
     ) -> Self {
         let streams = Arc::new(Streams::default());
         control.attach_streams(Arc::clone(&streams) as _);
@@ -101,6 +105,7 @@ impl Fallback {
             input: tunnel.attach_streams(Arc::clone(&streams) as _),
             streams,
             changed: Arc::default(),
+            exchanges,
             worker: None,
             fault: None,
             is_listening: false,
@@ -183,7 +188,9 @@ impl Fallback {
         if self.worker.is_none() {
             let handshaker = Handshaker::new(&self.identity, mesh.trust().secrets().clone()).map_err(io::Error::other);
             let streams = (Arc::clone(&self.streams), self.input.clone());
-            match handshaker.and_then(|handshaker| Worker::start(&self.config, handshaker, streams, self.changed())) {
+            let start =
+                |handshaker| Worker::start(&self.config, handshaker, streams, self.changed(), self.exchanges.clone());
+            match handshaker.and_then(start) {
                 Ok(worker) => (self.worker, self.fault) = (Some(worker), None),
                 Err(error) => {
                     self.fault = Some(format!("cannot start the TCP fallback: {error}; check the process limits"));
@@ -198,15 +205,13 @@ impl Fallback {
         {
             peering.target_leads_to(now, target, self.identity.peer_id());
         }
-        // Most peers have no listener, so a closed port says nothing beyond UDP's error.
-        let is_expected =
-            matches!((key, error), (Key::Target(target), TcpError::Connect(..)) if target.port == DEFAULT_PORT);
+        let is_expected = matches!(key, Key::Target(target) if error.is_expected_of(target));
         if self.planner.failed(now, key, (!is_expected).then(|| error.to_string()), jitter()) && !is_expected {
             tracing::warn!(%error, "failed to connect over TCP; retrying");
         }
     }
 
-    /// Makes the connections known as addresses, and closes those of peers that no longer have a secret.
+    /// Makes the connections known as addresses, and closes those of peers that are revoked or no longer have a secret.
     fn follow_streams(&mut self, now: Instant, mesh: &Mesh, peering: &mut Peering) {
         let (streams, mut outbound, mut withdrawn) = (self.streams.all(), BTreeMap::new(), BTreeMap::new());
         for stream in &streams {
@@ -214,7 +219,9 @@ impl Fallback {
                 outbound.insert(stream.peer, self.outbound.remove(&stream.peer).unwrap_or_else(|| Usage::new(now)));
             }
             let is_accepted = mesh.trust().secrets().by_key_id(stream.key_id).is_some();
-            if !is_accepted && peering.links().address(stream.peer).is_none() {
+            if mesh.trust().is_revoked_identity(stream.peer) {
+                stream.close();
+            } else if !is_accepted && peering.links().address(stream.peer).is_none() {
                 let since = self.withdrawn.get(&stream.peer).copied().unwrap_or(now);
                 withdrawn.insert(stream.peer, since);
                 if now >= since + WITHDRAWN_GRACE {
@@ -255,12 +262,7 @@ impl Fallback {
         for key in self.planner.plan(now, wanted, (&connected, live.is_empty()), is_used, jitter) {
             let targets = match &key {
                 Key::Member(peer) => self.listeners.targets(*peer).to_vec(),
-                Key::Target(target) if target.port == DEFAULT_PORT && live.is_empty() => {
-                    let mut targets = vec![target.clone(), Target { port: HTTPS_PORT, ..target.clone() }];
-                    // The first one's error is reported, and most proxies allow only HTTPS.
-                    targets.rotate_left(self.config.proxy.is_some().into());
-                    targets
-                }
+                Key::Target(target) if live.is_empty() => with_https(target, self.config.proxy.as_ref()),
                 Key::Target(target) => vec![target.clone()],
             };
             self.start_worker(mesh);

@@ -8,7 +8,7 @@ use meshwork_wire::PeerId;
 use crate::config::Target;
 
 /// How long UDP has to answer before TCP is tried.
-const UDP_HEAD_START: Duration = Duration::from_millis(1500);
+pub(crate) const UDP_HEAD_START: Duration = Duration::from_millis(1500);
 
 /// One active relay and one standby.
 const TARGET_RELAYS: usize = 2;

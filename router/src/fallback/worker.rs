@@ -8,22 +8,25 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::model::Direction;
 use meshwork_identity::Secrets;
+use meshwork_identity::admission::Refused;
 use meshwork_tunnel::StreamInput;
 use meshwork_wire::PeerId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::mpsc::Sender;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::accept::{Handshakes, bind};
-use super::connect::connect;
+use super::connect::{connect, reach};
 use super::error::TcpError;
-use super::handshake::{Authenticated, Handshaker};
+use super::handshake::{Accepted, Authenticated, Handshaker};
 use super::planner::Key;
 use super::streams::{Stream, Streams};
 use crate::config::{Proxy, Target, TcpConfig};
+use crate::peering::control::ExchangeEvent;
 
-/// For an inbound connection to authenticate.
+/// For an inbound connection to authenticate, or to send the first frame of a credential exchange.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the CPU time that strangers can take from established connections.
@@ -42,13 +45,14 @@ pub(super) enum Report {
 }
 
 struct Shared {
-    handshaker: Arc<Handshaker>,
+    handshaker: Handshaker,
     proxy: Option<Proxy>,
     streams: Arc<Streams>,
     input: StreamInput,
     /// Bounded by the number of dials that the event loop starts.
     reports: Mutex<Vec<Report>>,
     changed: Arc<Notify>,
+    exchanges: Option<Sender<ExchangeEvent>>,
     rejected: AtomicU64,
 }
 
@@ -66,6 +70,7 @@ impl Worker {
         handshaker: Handshaker,
         (streams, input): (Arc<Streams>, StreamInput),
         changed: Arc<Notify>,
+        exchanges: Option<Sender<ExchangeEvent>>,
     ) -> io::Result<Self> {
         let ((running, stopped), (started, handle)) = (oneshot::channel(), mpsc::channel());
         meshwork_supervisor::spawn_thread("tcp-fallback", move || {
@@ -78,8 +83,8 @@ impl Worker {
             }
         })?;
         let runtime = handle.recv().map_err(io::Error::other)?.map_err(io::Error::other)?;
-        let (handshaker, proxy, (reports, rejected)) = (Arc::new(handshaker), config.proxy.clone(), Default::default());
-        let shared = Arc::new(Shared { handshaker, proxy, streams, input, reports, changed, rejected });
+        let (proxy, (reports, rejected)) = (config.proxy.clone(), Default::default());
+        let shared = Arc::new(Shared { handshaker, proxy, streams, input, reports, changed, exchanges, rejected });
         if let Some(address) = config.listen {
             let _context = runtime.enter();
             meshwork_supervisor::spawn("TCP listener", Arc::clone(&shared).listen(address));
@@ -91,7 +96,11 @@ impl Worker {
     pub(super) fn dial(&self, key: Key, targets: Vec<Target>) {
         let shared = Arc::clone(&self.shared);
         self.runtime.spawn(async move {
-            let connected = connect(&shared.handshaker, shared.proxy.as_ref(), targets, key.member()).await;
+            let connected = connect(&shared.handshaker, shared.proxy.as_ref(), targets.clone(), key.member()).await;
+            if matches!(connected, Err(TcpError::Rejected(Refused::WrongSecret))) {
+                // Before the report, so that the planner's backoff also limits these connections.
+                shared.open_exchange(targets, key.member()).await;
+            }
             let result = connected.and_then(|connection| shared.establish(connection, Direction::Outbound));
             shared.report(Report::Dialled(key, result));
         });
@@ -119,6 +128,24 @@ impl Shared {
     fn report(&self, report: Report) {
         self.reports().push(report);
         self.changed.notify_one();
+    }
+
+    /// Lets the node that has missed a rotation catch up, whether it is this one or the listener.
+    async fn open_exchange(&self, targets: Vec<Target>, member: Option<PeerId>) {
+        match reach(&self.handshaker.exchange_client, self.proxy.as_ref(), targets, member).await {
+            Ok(identified) => {
+                self.report_exchange(ExchangeEvent::TcpSecretMismatch(Box::new(identified.into_exchange())))
+            }
+            Err(error) => tracing::debug!(%error, "failed to open a credential exchange over TCP"),
+        }
+    }
+
+    /// The credentials task limits and serves exchanges. This thread only drives their sockets.
+    fn report_exchange(&self, event: ExchangeEvent) {
+        if let Some(exchanges) = &self.exchanges {
+            // If the queue is full, the client retries.
+            let _ = exchanges.try_send(event);
+        }
     }
 
     /// Registers the connection and starts its task, unless it is surplus.
@@ -174,7 +201,14 @@ impl Shared {
     async fn admit(self: Arc<Self>, socket: TcpStream, from: SocketAddr) {
         let accepted =
             timeout(HANDSHAKE_TIMEOUT, self.handshaker.accept(socket)).await.unwrap_or(Err(TcpError::Silent));
-        if let Err(error) = accepted.and_then(|connection| self.establish(connection, Direction::Inbound)) {
+        let served = accepted.and_then(|accepted| match accepted {
+            Accepted::Member(connection) => self.establish(*connection, Direction::Inbound).map(drop),
+            Accepted::Exchange(event) => {
+                self.report_exchange(event);
+                Ok(())
+            }
+        });
+        if let Err(error) = served {
             self.rejected.fetch_add(1, Relaxed);
             tracing::debug!(%from, %error, "rejected a TCP connection");
         }

@@ -121,6 +121,11 @@ impl ControlEndpoint {
         events
     }
 
+    /// Where the TCP fallback reports its exchanges, once [`Self::accept_exchanges`] was called.
+    pub(crate) fn exchange_events(&self) -> Option<mpsc::Sender<ExchangeEvent>> {
+        self.shared.exchanges.get().cloned()
+    }
+
     /// Opens credential exchanges from this node's identity and port.
     pub(crate) fn exchange_dialer(&self) -> ExchangeDialer {
         ExchangeDialer {

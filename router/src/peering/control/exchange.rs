@@ -1,6 +1,7 @@
-//! Credential exchanges: short QUIC connections in which TLS authenticates both identities and no secret is proved.
+//! Credential exchanges: short connections in which TLS authenticates both identities and no secret is proved.
 //!
-//! They have their own ALPN identifier and never carry gossip. [`crate::credentials`] decides what the peer may learn.
+//! They run over QUIC or over the TCP fallback's TLS, have their own ALPN identifier and never carry gossip.
+//! [`crate::credentials`] decides what the peer may learn.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,12 +13,16 @@ use meshwork_identity::{Identity, PublicKey};
 use meshwork_wire::PeerId;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
+use tokio::io::{AsyncReadExt as _, BufReader};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::TlsStream;
 
 use super::dialer::TargetKey;
 use super::framing::{read_frame, write_frame};
 use super::link::{LinkError, channel_binding, with_close_reason};
 use super::tls::{ADMITTED_WINDOW, EXCHANGE_PROTOCOL, SERVER_NAME, quic_configs};
+use super::tls_frames;
 
 /// Per address, as for control links.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,13 +33,21 @@ pub(crate) enum ExchangeEvent {
     Inbound(Box<Exchange>, Vec<u8>),
     /// A dialled node has no secret in common with this one. One of the two may have missed a rotation.
     SecretMismatch(TargetKey),
+    /// The same for a TCP listener, to which the fallback has opened this exchange.
+    TcpSecretMismatch(Box<Exchange>),
+}
+
+/// A connection of the TCP fallback.
+pub(crate) type TlsConnection = TlsStream<BufReader<TcpStream>>;
+
+enum Transport {
+    Quic { connection: Connection, send: SendStream, receive: RecvStream },
+    Tcp(Box<TlsConnection>),
 }
 
 /// One connection and its stream. Dropping it closes the connection.
 pub(crate) struct Exchange {
-    connection: Connection,
-    send: SendStream,
-    receive: RecvStream,
+    transport: Transport,
     channel: Channel,
 }
 
@@ -47,9 +60,18 @@ impl Exchange {
     /// Accepts the stream and reads the first frame.
     pub(super) async fn accept(connection: Connection, ours: PublicKey) -> Result<ExchangeEvent, LinkError> {
         let (channel, (send, receive)) = (channel_binding(&connection, ours)?, connection.accept_bi().await?);
-        let mut exchange = Self { connection, send, receive, channel };
-        let hello = exchange.receive(MAX_HELLO).await?;
-        Ok(ExchangeEvent::Inbound(Box::new(exchange), hello))
+        Self { transport: Transport::Quic { connection, send, receive }, channel }.read_hello().await
+    }
+
+    /// `connection` has negotiated [`EXCHANGE_PROTOCOL`], and `channel` is its binding.
+    pub(crate) fn over_tcp(connection: TlsConnection, channel: Channel) -> Self {
+        Self { transport: Transport::Tcp(Box::new(connection)), channel }
+    }
+
+    /// Reads the first frame of an inbound exchange.
+    pub(crate) async fn read_hello(mut self) -> Result<ExchangeEvent, LinkError> {
+        let hello = self.receive(MAX_HELLO).await?;
+        Ok(ExchangeEvent::Inbound(Box::new(self), hello))
     }
 
     pub(crate) const fn channel(&self) -> &Channel {
@@ -57,25 +79,41 @@ impl Exchange {
     }
 
     pub(crate) async fn send(&mut self, frame: &[u8]) -> Result<(), LinkError> {
-        write_frame(&mut self.send, frame).await.map_err(|error| with_close_reason(&self.connection, error.into()))
+        match &mut self.transport {
+            Transport::Quic { connection, send, .. } => {
+                write_frame(send, frame).await.map_err(|error| with_close_reason(connection, error.into()))
+            }
+            Transport::Tcp(connection) => tls_frames::write(connection, frame).await,
+        }
     }
 
     pub(crate) async fn receive(&mut self, limit: usize) -> Result<Vec<u8>, LinkError> {
-        if limit > MAX_HELLO {
-            self.connection.set_receive_window(ADMITTED_WINDOW);
+        match &mut self.transport {
+            Transport::Quic { connection, receive, .. } => {
+                if limit > MAX_HELLO {
+                    connection.set_receive_window(ADMITTED_WINDOW);
+                }
+                read_frame(receive, limit).await.map_err(|error| with_close_reason(connection, error.into()))
+            }
+            Transport::Tcp(connection) => tls_frames::read(connection, limit).await,
         }
-        read_frame(&mut self.receive, limit).await.map_err(|error| with_close_reason(&self.connection, error.into()))
     }
 
     /// Sends the last frame and waits for the peer to close. Closing first could discard the frame.
     pub(crate) async fn finish(mut self, frame: &[u8]) -> Result<(), LinkError> {
         self.send(frame).await?;
-        self.connection.closed().await;
+        match self.transport {
+            Transport::Quic { ref connection, .. } => drop(connection.closed().await),
+            Transport::Tcp(mut connection) => drop(connection.read_u8().await),
+        }
         Ok(())
     }
 
-    pub(crate) fn refuse(self, reason: &Refused) {
-        self.connection.close(VarInt::from_u32(reason.code()), b"");
+    pub(crate) async fn refuse(mut self, reason: &Refused) {
+        match &mut self.transport {
+            Transport::Quic { connection, .. } => connection.close(VarInt::from_u32(reason.code()), b""),
+            Transport::Tcp(connection) => tls_frames::refuse(connection, reason).await,
+        }
     }
 }
 
@@ -88,12 +126,11 @@ pub(crate) struct ExchangeDialer {
 }
 
 impl ExchangeDialer {
-    /// A dialer with its own socket and a temporary identity, for a host that is not a member yet.
-    pub(crate) fn standalone() -> io::Result<Self> {
-        let mut seed = [0; 32];
-        crate::random::fill(&mut seed);
-        let identity = Identity::from_seed(seed);
-        let client = quic_configs(&identity, &seed).map_err(io::Error::other)?.exchange;
+    /// A dialer with its own socket, for a host that is not a member yet.
+    pub(crate) fn standalone(identity: &Identity) -> io::Result<Self> {
+        let mut reset_key = [0; 32];
+        crate::random::fill(&mut reset_key);
+        let client = quic_configs(identity, &reset_key).map_err(io::Error::other)?.exchange;
         let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
             .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))?;
         Ok(Self { endpoint, client, key: identity.public_key() })
@@ -119,7 +156,7 @@ impl ExchangeDialer {
         let connecting = self.endpoint.connect_with(self.client.clone(), address, SERVER_NAME)?;
         let connection = timeout(HANDSHAKE_TIMEOUT, connecting).await.unwrap_or(Err(ConnectionError::TimedOut))?;
         let (channel, (send, receive)) = (channel_binding(&connection, self.key)?, connection.open_bi().await?);
-        Ok(Exchange { connection, send, receive, channel })
+        Ok(Exchange { transport: Transport::Quic { connection, send, receive }, channel })
     }
 
     /// Waits until closed connections have told their peers.

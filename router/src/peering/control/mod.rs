@@ -20,16 +20,18 @@ mod reset;
 mod runtime;
 mod socket;
 mod tls;
+mod tls_frames;
 mod transport;
 
 pub use duplicate::{Evidence, Run, Tag};
 pub use endpoint::{ControlEndpoint, EndpointError};
-pub(crate) use exchange::{Exchange, ExchangeDialer, ExchangeEvent};
+pub(crate) use exchange::{Exchange, ExchangeDialer, ExchangeEvent, TlsConnection};
 pub use link::{Answer, Direction, LinkError, LinkEvent, LinkId, LinkRequest, LinkSender, Outgoing};
 pub use redirect::{MAX_REDIRECT_ENDPOINTS, Redirect};
 pub use rejections::RejectedConnection;
 pub use socket::{ControlQueue, QueueSink};
 pub use tls::TlsError;
-pub(crate) use tls::tls_configs;
+pub(crate) use tls::{EXCHANGE_PROTOCOL, tls_configs};
+pub(crate) use tls_frames::parse_header as parse_exchange_header;
 
 pub use crate::compat::control_names::*;

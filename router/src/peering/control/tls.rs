@@ -24,7 +24,7 @@ use super::reset;
 const PROTOCOL_NAME: &[u8] = b"meshwork/1";
 
 /// The ALPN identifier of credential exchanges.
-pub(super) const EXCHANGE_PROTOCOL: &[u8] = b"meshwork-credentials/1";
+pub(crate) const EXCHANGE_PROTOCOL: &[u8] = b"meshwork-credentials/1";
 
 /// QUIC idle timeout. Gossip closes a silent link earlier: after 10 s, or up to 25 s under overload.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
