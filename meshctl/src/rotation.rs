@@ -25,8 +25,20 @@ pub(crate) struct RotateArguments {
 }
 
 pub(crate) fn rotate(global: &Global, client: &Client, arguments: &RotateArguments) -> anyhow::Result<bool> {
-    start(client, Vec::new(), arguments)?;
-    status(global, client, true)
+    finish(global, client, &start(client, Vec::new(), arguments)?)
+}
+
+/// Waits for the rotation. It does not wait for older releases, so they are named again below its report.
+pub(crate) fn finish(global: &Global, client: &Client, started: &RotationStarted) -> anyhow::Result<bool> {
+    let is_complete = status(global, client, true);
+    if !started.too_old.is_empty() {
+        eprintln!(
+            "meshctl: warning: the release on {} is older or unknown, so the rotation may have cut them off; upgrade and start \
+             them, and give a new token to those that do not reconnect",
+            names(&started.too_old)
+        );
+    }
+    is_complete
 }
 
 pub(crate) fn start(

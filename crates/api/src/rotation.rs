@@ -28,6 +28,9 @@ pub struct RotationStarted {
     /// Members that do not get the new secret either, because they are not in this node's list of peers.
     #[serde(default)]
     pub dropped: Vec<PeerName>,
+    /// Peers of an older or unknown release, despite which `force` started the rotation.
+    #[serde(default)]
+    pub too_old: Vec<PeerName>,
 }
 
 /// `GET /v1/secret`

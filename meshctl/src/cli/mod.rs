@@ -324,7 +324,7 @@ pub(crate) enum PeerCommand {
     /// the first failure.
     #[command(after_help = examples(&["peer remove node-3 --wait", "peer remove 31692e57"]))]
     Remove(RemoveArgs),
-    /// Disconnect a compromised peer for good, and rotate the secret without it
+    /// Disconnect a compromised peer permanently, and rotate the secret without it
     ///
     /// Neither its identity nor the secrets on its disk will be accepted again. On Kubernetes, first remove the node's
     /// access to the API server, or it can read the new secret.

@@ -103,7 +103,7 @@ impl Report {
             "" => node(
                 peer,
                 NodeState::Dead,
-                "no node has a link to it; if it is gone for good, run `meshctl peer remove`",
+                "no node has a link to it; if it is gone permanently, run `meshctl peer remove`",
             ),
             reason => node(peer, NodeState::Refused, reason),
         });

@@ -30,7 +30,7 @@ pub(super) async fn serve_redeem(context: Context, call: Call) -> Outcome {
     let credentials = context.credentials().map_err(|_| Refusal::UnknownMethod)?;
     call.serve::<RedeemToken, _>(|_, request| async move {
         let secrets = credentials.secrets().await;
-        credentials.tokens().count_use(&secrets, request).await.map_err(|error| error.to_string())
+        credentials.tokens().confirm_use(&secrets, request).await.map_err(|error| error.to_string())
     })
     .await
 }

@@ -28,7 +28,7 @@ use crate::node::{NameError, NodeGone, NodeHandle};
 use crate::peering::control::dialer::TargetKey;
 use crate::peering::control::{Exchange, ExchangeDialer, LinkError};
 
-/// The pause between passes, which grows with the mesh because each pass reads every peer's status.
+/// The pause between passes, which grows with the number of peers that a pass has read.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
 const PASS_INTERVAL_PER_PEER: Duration = Duration::from_micros(500);
 
@@ -85,12 +85,22 @@ pub(crate) fn load_keychain(config: &Config, me: PeerId, configured: &Secrets) -
 struct State {
     keychain: Keychain,
     saved: Option<Zeroizing<Vec<u8>>>,
-    /// What [`HOLDERS_FILE`] contains.
-    holders: Vec<u8>,
     /// What the event loop has: the secrets, the statuses and the number of revoked identities.
     applied: Option<(Secrets, Vec<SecretStatus>, usize)>,
     outdated_files: Vec<String>,
     has_save_failed: bool,
+}
+
+impl State {
+    fn observe(&mut self, view: &PeerView) {
+        self.keychain.observe(&view.peers, |peer, secret| view.proves(peer, secret));
+    }
+
+    /// The live peers that announce a keyring which this node lacks.
+    fn ahead(&self, view: &PeerView) -> Vec<PeerId> {
+        let ahead = view.peers.iter().filter(|peer| peer.state == Presence::Alive && self.keychain.is_behind(peer));
+        ahead.map(|peer| peer.id).collect()
+    }
 }
 
 pub(crate) struct Rotator {
@@ -99,14 +109,15 @@ pub(crate) struct Rotator {
     dialer: ExchangeDialer,
     /// Held until a change is saved and applied, so that no peer gets a secret which a crash could lose.
     state: Mutex<State>,
+    /// What [`HOLDERS_FILE`] contains. Locked before `state`, which is free while that file is written.
+    holders: Mutex<Vec<u8>>,
 }
 
 impl Rotator {
     pub(crate) fn new(config: Arc<Config>, node: NodeHandle, dialer: ExchangeDialer, keychain: Keychain) -> Self {
         let (saved, holders) = (keychain.to_saved(), keychain.holders());
-        let state =
-            State { keychain, saved, holders, applied: None, outdated_files: Vec::new(), has_save_failed: false };
-        Self { config, node, dialer, state: Mutex::new(state) }
+        let state = State { keychain, saved, applied: None, outdated_files: Vec::new(), has_save_failed: false };
+        Self { config, node, dialer, state: Mutex::new(state), holders: Mutex::new(holders) }
     }
 
     /// The newest secrets, the primary first.
@@ -155,7 +166,7 @@ impl Rotator {
         let is_known = |key_id| known.contains(&key_id) || accepted.by_key_id(key_id).is_some();
         let with_other_secrets =
             revoked.iter().filter(|peer| view.has_other_secret(peer.id, is_known)).cloned().collect();
-        Ok(RotationStarted { revoked, with_other_secrets, dropped })
+        Ok(RotationStarted { revoked, with_other_secrets, dropped, too_old })
     }
 
     pub(crate) async fn status(&self) -> Result<Rotation, NodeGone> {
@@ -163,7 +174,7 @@ impl Rotator {
         let view = self.observe(&mut state).await?;
         let progress = state.keychain.progress(&view.peers);
         let key_id = state.keychain.statuses().into_iter().flat_map(|status| status.lineage).next();
-        Ok(Rotation {
+        let rotation = Rotation {
             api: API_VERSION,
             key_id: data_encoding::HEXLOWER.encode(&key_id.unwrap_or_default()),
             phase: match progress.phase {
@@ -176,22 +187,28 @@ impl Rotator {
             offline: self.names(progress.offline).await?,
             revoked: self.names(state.keychain.enrollment().revoked).await?,
             outdated_files: state.outdated_files.clone(),
-        })
+        };
+        drop(state);
+        // The members that are reported must outlast a crash.
+        self.save_holders().await;
+        Ok(rotation)
     }
 
-    /// Follows the peers until the event loop ends. It sleeps while no rotation is under way and no peer changes.
+    /// Follows the peers until the event loop ends. Outside a rotation it reads only the peers that have changed, and otherwise sleeps.
     pub(super) async fn run(self: Arc<Self>) -> Result<(), NodeGone> {
         self.commit(&mut *self.state.lock().await).await?;
-        let (changed, mut sources) = (self.node.watch_keyring_peers().await?, Sources::default());
+        let (changed, mut sources, mut is_busy) = (self.node.watch_keyring_peers().await?, Sources::default(), true);
         loop {
             let mut state = self.state.lock().await;
-            let view = self.observe(&mut state).await?;
-            state.keychain.advance(Instant::now(), &view.peers);
+            let mut view = self.node.changed_keyring_peers().await?;
+            state.observe(&view);
+            if is_busy || state.keychain.is_rotating() || !state.ahead(&view).is_empty() {
+                view = self.observe(&mut state).await?;
+                state.keychain.advance(Instant::now(), &view.peers);
+            }
             self.commit(&mut state).await?;
-            let ahead =
-                view.peers.iter().filter(|peer| peer.state == Presence::Alive && state.keychain.is_behind(peer));
-            let ahead: Vec<PeerId> = ahead.map(|peer| peer.id).collect();
-            let is_busy = state.keychain.is_rotating() || !ahead.is_empty();
+            let ahead = state.ahead(&view);
+            is_busy = state.keychain.is_rotating() || !ahead.is_empty();
             drop(state);
             if let Some((peer, address)) = sources.next(Instant::now(), &ahead, &view) {
                 let rotator = Arc::clone(&self);
@@ -202,8 +219,10 @@ impl Rotator {
                     }
                 });
             }
-            sleep(PASS_INTERVAL + PASS_INTERVAL_PER_PEER * view.peers.len() as u32).await;
+            let pause = PASS_INTERVAL + PASS_INTERVAL_PER_PEER * view.peers.len() as u32;
             drop(view);
+            self.save_holders().await;
+            sleep(pause).await;
             if !is_busy {
                 changed.notified().await;
             }
@@ -258,17 +277,22 @@ impl Rotator {
         Ok(self.commit(&mut state).await?)
     }
 
-    async fn observe(&self, State { keychain, holders, .. }: &mut State) -> Result<PeerView, NodeGone> {
+    /// Reads all peers.
+    async fn observe(&self, state: &mut State) -> Result<PeerView, NodeGone> {
         let view = self.node.keyring_peers().await?;
-        keychain.observe(&view.peers, |peer, secret| view.proves(peer, secret));
-        let current = keychain.holders();
-        if current != *holders {
+        state.observe(&view);
+        Ok(view)
+    }
+
+    async fn save_holders(&self) {
+        let mut saved = self.holders.lock().await;
+        let current = self.state.lock().await.keychain.holders();
+        if current != *saved {
             match files::replace(self.config.state_dir.join(HOLDERS_FILE), Zeroizing::new(current.clone())).await {
-                Ok(()) => *holders = current,
+                Ok(()) => *saved = current,
                 Err(error) => tracing::debug!(%error, "failed to save the holders of the secrets; retrying later"),
             }
         }
-        Ok(view)
     }
 
     async fn save(&self, keychain: &Keychain, saved: &mut Option<Zeroizing<Vec<u8>>>) -> io::Result<()> {

@@ -35,15 +35,22 @@ const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a joiner may take to send its claim, and to close after the reply. An expired token gets this far.
 const JOINER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Asks a token's issuer to count a use. No secret is involved.
+/// Asks a token's issuer to check or count a use. No secret is involved.
 pub(crate) struct RedeemToken;
 
 impl Method for RedeemToken {
     const NAME: &'static str = "token.redeem";
     const ACCESS: Access = Access::Trusted;
-    type Request = (TokenId, Claim);
+    type Request = (TokenId, Claim, Step);
     /// The error is the issuer's refusal.
     type Response = Result<Redemption, String>;
+}
+
+/// A member checks first, so that a join which it then refuses costs no use.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Check,
+    Count,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -159,17 +166,23 @@ impl Tokens {
     }
 
     /// The issuer's side of [`RedeemToken`].
-    pub(crate) async fn count_use(
+    pub(crate) async fn confirm_use(
         &self,
         secrets: &[SharedSecret],
-        (id, claim): (TokenId, Claim),
+        (id, claim, step): (TokenId, Claim, Step),
     ) -> Result<Result<Redemption, String>, TokenFailure> {
         let key_id = primary(secrets).key_id();
-        let record = match self.change(|ledger| ledger.redeem(unix_time(), key_id, id, claim)).await {
+        let redeem = |ledger: &mut Ledger| match step {
+            Step::Check => ledger.clone().redeem(unix_time(), key_id, id, claim),
+            Step::Count => ledger.redeem(unix_time(), key_id, id, claim),
+        };
+        let record = match self.change(redeem).await {
             Err(TokenFailure::Ledger(refusal)) => return Ok(Err(refusal.to_string())),
             record => record?,
         };
-        tracing::info!(%id, uses = record.uses, "a join token was used");
+        if step == Step::Count {
+            tracing::info!(%id, uses = record.uses, "a join token was used");
+        }
         let settings = self.node.join_settings(record.cluster).await?;
         Ok(settings.map(|settings| Redemption { settings, cluster_key_id: record.cluster_key_id }))
     }
@@ -194,10 +207,15 @@ impl Tokens {
         let claim = timeout(JOINER_TIMEOUT, exchange.receive(MAX_HELLO)).await.unwrap_or(Err(LinkError::Slow))?;
         let claim = frame::decode(&claim, MAX_HELLO);
         let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
-        let reply = match self.node.call::<RedeemToken>(issuer, (id, claim), ISSUER_TIMEOUT).await {
-            Ok(Ok(redemption)) => grant(secrets, redemption),
-            Ok(Err(refusal)) => JoinReply::Refused(refusal),
-            Err(error) => JoinReply::Failed(format!("the token's issuer must confirm each use: {error}")),
+        let ask = |step| async move {
+            match self.node.call::<RedeemToken>(issuer, (id, claim, step), ISSUER_TIMEOUT).await {
+                Ok(confirmed) => confirmed.map_err(JoinReply::Refused),
+                Err(error) => Err(JoinReply::Failed(format!("the token's issuer must confirm each use: {error}"))),
+            }
+        };
+        let reply = match ask(Step::Check).await.map(|redemption| grant(secrets, redemption)) {
+            Ok(granted @ JoinReply::Granted(_)) => ask(Step::Count).await.err().unwrap_or(granted),
+            Ok(refusal) | Err(refusal) => refusal,
         };
         let reply = Zeroizing::new(frame::encode(&reply));
         timeout(JOINER_TIMEOUT, exchange.finish(&reply)).await.unwrap_or(Err(LinkError::Slow))

@@ -1,15 +1,18 @@
 //! Connects the keyrings to gossip: publishes this node's status, and shows the peers'.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use meshwork_credentials::keychain::Enrollment;
 use meshwork_credentials::status::{Peer, Presence, SecretStatus, SecretStatuses};
+use meshwork_gossip::Member;
 use meshwork_identity::authenticator::{Membership, verify_member};
 use meshwork_identity::{PublicKey, Secret, Secrets};
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, Authenticator};
+use tokio::sync::Notify;
 
 use super::{Mesh, OwnedStore, StoreWriter};
 
@@ -39,7 +42,36 @@ struct Evidence {
     shown: Vec<Authenticator>,
 }
 
-/// A snapshot of the peers.
+/// The peers that have changed since the task that rotates secrets last asked.
+#[derive(Default)]
+pub(crate) struct ChangedPeers {
+    peers: BTreeSet<PeerId>,
+    wake: Arc<Notify>,
+}
+
+impl ChangedPeers {
+    pub(crate) fn insert(&mut self, peer: PeerId) {
+        // Without that task, nothing would empty the set.
+        if Arc::strong_count(&self.wake) > 1 {
+            self.peers.insert(peer);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Starts recording. The result is notified of each change.
+    pub(crate) fn watch(&self) -> Arc<Notify> {
+        Arc::clone(&self.wake)
+    }
+
+    /// A view of those peers alone, without neighbours.
+    pub(crate) fn take(&mut self, mesh: &Mesh) -> PeerView {
+        let changed = std::mem::take(&mut self.peers);
+        let remembered = changed.iter().filter(|peer| mesh.remembered().contains_key(*peer));
+        PeerView::of(mesh, changed.iter().filter_map(|peer| mesh.gossip().member(*peer)), remembered)
+    }
+}
+
+/// A snapshot of some or all peers.
 pub(crate) struct PeerView {
     pub(crate) peers: Vec<Peer>,
     /// The addresses of neighbours' control links.
@@ -50,10 +82,19 @@ pub(crate) struct PeerView {
 
 impl PeerView {
     pub(crate) fn new(mesh: &Mesh, neighbours: Vec<(PeerId, SocketAddr)>) -> Self {
+        let all = Self::of(mesh, mesh.gossip().members(), mesh.remembered().keys());
+        Self { neighbours: neighbours.into_iter().collect(), ..all }
+    }
+
+    fn of<'a>(
+        mesh: &Mesh,
+        members: impl Iterator<Item = Member>,
+        remembered: impl Iterator<Item = &'a PeerId>,
+    ) -> Self {
         let (gossip, mut peers, mut evidence, mut endpoints) =
             (mesh.gossip(), Vec::new(), BTreeMap::new(), BTreeMap::new());
         let unless_removed = |id, state| if mesh.removals().contains(id) { Presence::Removed } else { state };
-        for member in gossip.members() {
+        for member in members.filter(|member| member.id != mesh.me()) {
             let (id, Some((_, cluster))) = (member.id, mesh.claimed_names(member.id)) else { continue };
             let state = unless_removed(id, if mesh.is_alive(id) { Presence::Alive } else { Presence::Offline });
             peers.push(Peer { id, state, statuses: gossip.get::<SecretStatuses>(id, &()) });
@@ -61,10 +102,10 @@ impl PeerView {
             let shown = gossip.get::<Affiliations>(id, &()).unwrap_or_default().vouchers;
             evidence.insert(id, Evidence { key: member.public_key, cluster: cluster.to_owned(), shown });
         }
-        for id in mesh.remembered().keys() {
+        for id in remembered {
             peers.push(Peer { id: *id, state: unless_removed(*id, Presence::Remembered), statuses: None });
         }
-        Self { peers, neighbours: neighbours.into_iter().collect(), endpoints, evidence }
+        Self { peers, neighbours: BTreeMap::new(), endpoints, evidence }
     }
 
     /// Whether a peer's authenticators prove `secret`. A peer that is known only from disk proves nothing.

@@ -129,7 +129,7 @@ impl Node {
                     }
                 }
             }
-            SecretStatuses::ID => self.io.keyring_peers_changed.notify_one(),
+            SecretStatuses::ID => self.io.keyring_peers_changed.insert(origin),
             Ring::ID => self.allocator_feed.ring_changed(origin),
             FreeSpace::ID | WitnessSets::ID | Seeds::ID => self.allocator_feed.member_changed(origin),
             Removals::ID => {
@@ -172,7 +172,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
-        self.io.keyring_peers_changed.notify_one();
+        self.io.keyring_peers_changed.insert(peer);
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
         self.registry.node_changed(now, peer);
@@ -217,6 +217,8 @@ impl Node {
         self.apply_secrets(now, update.secrets);
         revoked.into_iter().for_each(|peer| self.admission_changed(now, peer));
         keyrings::publish(now, &mut self.mesh.writer(), update.statuses);
+        // A node without peers must advance its rotation too.
+        self.io.keyring_peers_changed.insert(self.mesh.me());
     }
 
     pub(super) fn apply_secrets(&mut self, now: Instant, secrets: Secrets) {

@@ -180,7 +180,10 @@ impl NodeHandle {
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
 
         fn keyring_peers() -> PeerView = PeerView::new(&node.mesh, node.peering.neighbour_addresses());
-        fn watch_keyring_peers() -> Arc<Notify> = Arc::clone(&node.io.keyring_peers_changed);
+        fn watch_keyring_peers() -> Arc<Notify> = node.io.keyring_peers_changed.watch();
+        fn changed_keyring_peers() -> PeerView = node.io.keyring_peers_changed.take(&node.mesh);
+        fn key_ids() -> Vec<String> =
+            node.mesh.trust().secrets().iter().map(|secret| data_encoding::HEXLOWER.encode(&secret.key_id())).collect();
         fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
         fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);

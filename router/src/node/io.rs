@@ -11,6 +11,7 @@ use tokio::sync::{Notify, mpsc};
 use crate::datapath::host_reader::{HostReader, Reading};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::ipam::allocator::Allocator;
+use crate::membership::keyrings::ChangedPeers;
 use crate::observe::events::Feed;
 use crate::paths::probe_socket::{Frame, ProbeSocket};
 use crate::paths::self_test::Outcome;
@@ -36,7 +37,7 @@ pub(super) struct Io {
     pub(super) changed_nodes: Feed<PeerId>,
     pub(super) multicast_links_changed: Arc<Notify>,
     /// Wakes the task that rotates secrets.
-    pub(super) keyring_peers_changed: Arc<Notify>,
+    pub(super) keyring_peers_changed: ChangedPeers,
 }
 
 /// Results from the threads that the node starts itself.

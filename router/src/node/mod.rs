@@ -349,7 +349,7 @@ impl Node {
                 self_tests: self_test_sender,
                 changed_nodes: Feed::new(MAX_POD_CHANGES),
                 multicast_links_changed: Arc::default(),
-                keyring_peers_changed: Arc::default(),
+                keyring_peers_changed: Default::default(),
             },
         };
         node.owners.update(&view);

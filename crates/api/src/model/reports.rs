@@ -25,11 +25,21 @@ pub struct StatusReport {
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
+    /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_ids: Vec<String>,
 }
 
 impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
-        Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None, tcp_fallback: None }
+        Self {
+            status,
+            dead_peers: Vec::new(),
+            node_encryption: None,
+            datapath_workers: None,
+            tcp_fallback: None,
+            key_ids: Vec::new(),
+        }
     }
 }
 

@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use meshwork_api::client::{Client as Daemon, ClientError};
-use meshwork_api::model::{ConnectionState, Lease, Leases, PeerState, Peers, Removal, Removed, Status, Target};
+use meshwork_api::model::{
+    ConnectionState, Lease, Leases, PeerState, Peers, Removal, Removed, Status, StatusReport, Target,
+};
 use meshwork_kubernetes::{Demand, Monitor, ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
@@ -105,7 +107,8 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
     let (mut terminated, mut reporter) =
         (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
-    let rotations = rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone());
+    let (key_ids, latest_key_ids) = watch::channel(Vec::new());
+    let rotations = rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone(), latest_key_ids);
     meshwork_supervisor::spawn("Secret updater", rotations);
     meshwork_supervisor::spawn(
         "export publisher",
@@ -120,6 +123,7 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         refreshed_at: Instant::now(),
         plugins: Plugins::default(),
         cni_fault,
+        key_ids,
     };
     loop {
         // The daemon client and file I/O block.
@@ -205,15 +209,20 @@ struct Reconciler {
     plugins: Plugins,
     /// Why the CNI configuration could not be written.
     cni_fault: watch::Sender<Option<String>>,
+    /// The IDs of the daemon's secrets, which every rotation changes.
+    key_ids: watch::Sender<Vec<String>>,
 }
 
 impl Reconciler {
     /// Polls the daemon and applies the resulting changes.
     fn pass(&mut self, nodes: Option<&Nodes>) -> PassResult {
-        let status = match self.daemon.get::<Status>("/v1/status") {
-            Ok(status) => status,
-            error => return PassResult { status: error, gone: Vec::new(), quarantined: Vec::new() },
+        let StatusReport { status, key_ids, .. } = match self.daemon.get("/v1/status") {
+            Ok(report) => report,
+            Err(error) => return PassResult { status: Err(error), gone: Vec::new(), quarantined: Vec::new() },
         };
+        if *self.key_ids.borrow() != key_ids {
+            self.key_ids.send_replace(key_ids);
+        }
         let (mut gone, mut quarantined) = (Vec::new(), Vec::new());
         if let Some(nodes) = nodes {
             self.update_targets(nodes, &status);

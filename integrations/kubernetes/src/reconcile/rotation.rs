@@ -9,6 +9,7 @@ use meshwork_api::model::Done;
 use meshwork_api::rotation::ExportedSecrets;
 use meshwork_identity::Secret;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -17,18 +18,33 @@ use crate::error::ClusterError;
 use crate::secret::{ACCEPTED, REPLACED, SECRET, USED, replace};
 use crate::token::{CLUSTER_SECRETS, cluster_secrets, set, value};
 
-/// Never returns. The API server is contacted once per rotation and start.
-pub(super) async fn follow(client: Client, namespace: String, daemon: Daemon) {
+/// Never returns. Reads the secrets when the daemon's `key_ids` first arrive or change. The API server is contacted once per rotation and start.
+pub(super) async fn follow(
+    client: Client,
+    namespace: String,
+    daemon: Daemon,
+    mut key_ids: watch::Receiver<Vec<String>>,
+) {
     let (secrets, mut stored, mut has_warned) = (Api::<SecretObject>::namespaced(client, &namespace), None, false);
+    let mut is_current = true;
     loop {
+        if !is_current {
+            sleep(POLL_INTERVAL).await;
+        } else if key_ids.changed().await.is_err() {
+            // The process is stopping, and the supervisor would take a return for a failure.
+            return std::future::pending().await;
+        }
         let daemon = daemon.clone();
         let exported = spawn_blocking(move || daemon.post::<_, ExportedSecrets>("/v1/secret/export", &Done {})).await;
-        if let Ok(Ok(exported)) = exported
-            && exported.secrets.iter().any(|shared| !shared.replaces.is_empty())
-            && stored.as_ref() != Some(&exported)
-        {
+        let Ok(Ok(exported)) = exported else {
+            is_current = false;
+            continue;
+        };
+        is_current =
+            exported.secrets.iter().all(|shared| shared.replaces.is_empty()) || stored.as_ref() == Some(&exported);
+        if !is_current {
             match timeout(API_SERVER_TIMEOUT, store(&secrets, &exported)).await {
-                Ok(Ok(true)) => (stored, has_warned) = (Some(exported), false),
+                Ok(Ok(true)) => (stored, has_warned, is_current) = (Some(exported), false, true),
                 Ok(Err(error)) if !has_warned => {
                     tracing::warn!(%error, "cannot store the rotated secret, so new nodes cannot join yet; retrying");
                     has_warned = true;
@@ -36,7 +52,6 @@ pub(super) async fn follow(client: Client, namespace: String, daemon: Daemon) {
                 _ => {}
             }
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 
