@@ -1,6 +1,6 @@
 use std::time::{Duration, Instant};
 
-use meshwork_sys::netlink::{Changes, InterfaceAddress, Netlink, Scope, Watch, firewall_generation};
+use meshwork_sys::netlink::{Changes, InterfaceAddress, Netlink, Scope, Veth, Watch, firewall_generation};
 use meshwork_sys::nft;
 use meshwork_sys::wake::Wake;
 
@@ -21,7 +21,10 @@ fn next(watch: &mut Watch) -> Changes {
 
 #[test]
 fn reports_external_changes_and_nftables_generations() {
-    let (mut sandbox, left) = Sandbox::with_veth();
+    // The kernel announces carrier changes and IPv6 autoconfiguration up to seconds later. A link that stays down has neither.
+    let mut sandbox = Sandbox::new();
+    sandbox.netlink.create_veth(&Veth::new("left", "right")).unwrap();
+    let left = sandbox.index("left");
     let netns = sandbox.netns.try_clone().unwrap();
     netns
         .run(|| {
