@@ -18,7 +18,8 @@ use tokio::task::spawn_blocking;
 
 use super::flow::{CLIENT_PORTS, Flow};
 use super::protocol::{
-    Close, DescribePath, Observation, Observe, OpenSource, OpenWatch, PathFacts, Resolve, SessionId, Source,
+    Close, DescribePath, DescribeRoute, Observation, Observe, OpenSource, OpenWatch, PathFacts, Resolve, RouteFacts,
+    SessionId, Source,
 };
 use super::session::{Session, Surroundings};
 use super::{fault, lookup};
@@ -83,6 +84,7 @@ impl Agent {
             OpenWatch::NAME => call.serve::<OpenWatch, _>(|by, request| text(self.open_watch(by.peer, request))).await,
             Observe::NAME => call.serve::<Observe, _>(|by, request| text(self.observe(by.peer, request))).await,
             DescribePath::NAME => call.serve::<DescribePath, _>(|_, request| text(self.path(request.peer))).await,
+            DescribeRoute::NAME => call.serve::<DescribeRoute, _>(|_, request| text(self.route(request.address))).await,
             Close::NAME => call.serve::<Close, _>(|by, request| text(self.close(by.peer, request.session))).await,
             _ => Err(Refusal::UnknownMethod),
         }
@@ -138,21 +140,15 @@ impl Agent {
     }
 
     async fn path(&self, peer: PeerId) -> Result<PathFacts, AgentError> {
-        let path = self
-            .node
-            .paths()
-            .await?
-            .paths
-            .paths
-            .into_iter()
-            .find(|path| path.peer == peer)
-            .ok_or(AgentError::NoPath)?;
+        let report = self.node.paths().await?;
+        let path = report.paths.paths.into_iter().find(|path| path.peer == peer).ok_or(AgentError::NoPath)?;
         let status = self.node.status().await?;
         let advertised = self.node.peers().await?.peers.into_iter().find(|known| known.id == peer);
         let advertised = advertised.and_then(|known| known.endpoints.into_iter().min_by_key(SocketAddr::is_ipv6));
         Ok(PathFacts {
             kind: path.kind,
             is_up: path.up,
+            is_tcp: report.tcp.contains(&peer),
             via: self.node.nicknames(path.via).await?,
             reason: path.reason,
             rtt_us: path.rtt_us,
@@ -161,6 +157,13 @@ impl Agent {
             endpoint: path.endpoint.filter(|_| path.kind == PathKind::Direct).or(advertised),
             blocked_port: status.reasons.into_iter().find(|reason| reason.starts_with(BLOCKED_PORT)),
         })
+    }
+
+    async fn route(&self, address: IpAddr) -> Result<Option<RouteFacts>, AgentError> {
+        let routes =
+            self.node.subnet_routes().await?.routes.into_iter().filter(|route| route.prefix.contains(&address));
+        let active = routes.filter_map(|route| Some(RouteFacts { prefix: route.prefix, advertiser: route.active? }));
+        Ok(active.max_by_key(|route| route.prefix.prefix_len()))
     }
 
     fn permit(&self) -> Result<OwnedSemaphorePermit, AgentError> {

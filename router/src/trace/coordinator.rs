@@ -15,7 +15,8 @@ use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
 use super::flow::Flow;
 use super::lookup::is_cluster_service;
 use super::protocol::{
-    Close, DescribePath, End, Observation, Observe, OpenSource, OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
+    Close, DescribePath, DescribeRoute, End, Observation, Observe, OpenSource, OpenWatch, Probe, Remedies, Resolve,
+    SessionId, Source,
 };
 use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
@@ -225,10 +226,10 @@ impl Trace<'_> {
         Ok(large.mtu_step(small))
     }
 
-    /// Finds out why the tunnel to the target's node carries nothing. `None` if it seems to work.
+    /// Finds out why the tunnel to the target's node carries nothing. `None` if it seems to work, or does not use UDP.
     async fn check_underlay(&self, evidence: &Evidence) -> Option<Step> {
         let path = evidence.path.as_ref().filter(|path| !path.is_up || matches!(evidence.at_target, Some(Err(_))))?;
-        let endpoint = path.endpoint?;
+        let endpoint = path.endpoint.filter(|_| !path.is_tcp)?;
         let probe = async |protocol| {
             let (session, _) = self.open_source(None, protocol, endpoint).await.ok()?;
             let mut seen = self.send(&session, Probe::default()).await.ok()?;
@@ -287,9 +288,16 @@ impl Trace<'_> {
             at_target: None,
             is_watched: false,
             path: None,
+            subnet: None,
         };
         evidence.target = self.directory.holder(evidence.backend().ip());
         let Some(scout) = evidence.at_source.request.clone() else { return Ok(evidence) };
+        if evidence.target.is_none() && matches!(scout.end, End::Mesh(_)) {
+            let request = DescribeRoute { address: evidence.backend().ip() };
+            if let Ok(Some(route)) = self.ask_source(request, Duration::ZERO).await {
+                evidence.ends_behind(route);
+            }
+        }
         let peer = match scout.end {
             End::Mesh(_) | End::Outside(_) => evidence.target.as_ref().map(|target| target.node.id),
             _ if may_be_loss(&evidence) => None,
@@ -308,6 +316,7 @@ impl Trace<'_> {
             // An answered scout leaves a closed connection, after which NAT may choose differently.
             if header.is_some_and(|now| (now.source, now.destination) != (arriving.client, arriving.server)) {
                 (evidence.target, evidence.at_target) = (self.directory.holder(evidence.backend().ip()), None);
+                evidence.subnet = None;
             } else if let Some(watch) = &watch {
                 evidence.at_target = Some(self.collect(watch).await);
             }

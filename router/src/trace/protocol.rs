@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use meshwork_api::model::PathKind;
+use ipnet::IpNet;
+use meshwork_api::model::{PathKind, PeerName};
 use meshwork_api::trace::{PacketVerdicts, TraceStep};
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,7 @@ methods! {
     Observe = "trace.observe" -> Observation;
     Close = "trace.close" -> ();
     DescribePath = "trace.path" -> PathFacts;
+    DescribeRoute = "trace.route" -> Option<RouteFacts>;
 }
 
 pub(super) type SessionId = u32;
@@ -152,6 +154,9 @@ pub(super) struct DescribePath {
 pub(super) struct PathFacts {
     pub(super) kind: PathKind,
     pub(super) is_up: bool,
+    /// Whether the first hop uses the TCP fallback.
+    #[serde(default)]
+    pub(super) is_tcp: bool,
     /// Nicknames of the relays.
     pub(super) via: Vec<String>,
     pub(super) reason: String,
@@ -162,6 +167,18 @@ pub(super) struct PathFacts {
     pub(super) endpoint: Option<SocketAddr>,
     /// The source node's finding that its own firewall blocks the mesh's port.
     pub(super) blocked_port: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct DescribeRoute {
+    pub(super) address: IpAddr,
+}
+
+/// The subnet route that the source node uses for an address.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RouteFacts {
+    pub(super) prefix: IpNet,
+    pub(super) advertiser: PeerName,
 }
 
 /// A response that may hold remedies. Operators run them as root, so only those of trusted nodes are shown.
@@ -193,6 +210,10 @@ impl Remedies for Result<Source, TraceStep> {
 }
 
 impl Remedies for SessionId {
+    fn discard_remedies(&mut self) {}
+}
+
+impl Remedies for Option<RouteFacts> {
     fn discard_remedies(&mut self) {}
 }
 

@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 
+use ipnet::IpNet;
 use meshwork_api::model::PathKind;
 use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStatus, TraceStep as Step};
 
 use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
-use super::protocol::{End, Leg, Observation, PathFacts};
+use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
 use crate::health::packet::Protocol;
 use crate::rpc::RpcError;
 
@@ -28,12 +29,22 @@ pub(super) struct Evidence {
     /// Whether the target's node accepted the watch, which shows that it was reachable just before the probe.
     pub(super) is_watched: bool,
     pub(super) path: Option<PathFacts>,
+    /// The subnet route that leads to the target. The target's node is then its advertiser.
+    pub(super) subnet: Option<IpNet>,
 }
 
 /// The step that ends a trace.
 type Last = Box<Step>;
 
 impl Evidence {
+    /// Records that the destination is a machine behind a subnet route.
+    pub(super) fn ends_behind(&mut self, RouteFacts { prefix, advertiser }: RouteFacts) {
+        let address = self.backend().ip();
+        self.target =
+            Some(Endpoint { label: address.to_string(), node: advertiser, namespace: None, addresses: vec![address] });
+        self.subnet = Some(prefix);
+    }
+
     /// The steps up to the first failure.
     pub(super) fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
@@ -125,6 +136,7 @@ impl Evidence {
             End::Outside(interface) => format!("outside the mesh through {interface}"),
             _ => "the destination is on this node".to_owned(),
         };
+        route.extend(self.subnet.map(|prefix| format!(", by the subnet route {prefix} of {}", self.target_node())));
         if request.last.source.ip() != flow.client.ip() {
             route += &format!(", with the source translated to {}", request.last.source.ip());
         }
@@ -159,7 +171,11 @@ impl Evidence {
             }
             let is_silent = refusal.is_none_or(|error| is_mesh && cause_of(error) == Cause::NodeUnreachable);
             if is_silent || is_down {
-                let state = self.path.as_ref().filter(|_| is_mesh).map(|path| format!("; path state: {}", path.reason));
+                let state = self
+                    .path
+                    .as_ref()
+                    .filter(|_| is_mesh)
+                    .map(|path| format!("; path state{}: {}", transport(path), path.reason));
                 let what = if refusal.is_some() { "got no answer from" } else { "did not arrive at" };
                 let detail = format!("the packet left {source} but {what} {node}{}", state.unwrap_or_default());
                 let remedy = "see `meshctl paths` and the drop counters in `meshctl status` on both nodes";
@@ -203,17 +219,18 @@ impl Evidence {
             return step(format!("to {target}"));
         };
         let rtt = path.rtt_us.map(|rtt| format!(", RTT {:.1} ms", rtt as f64 / 1000.0)).unwrap_or_default();
+        let over = transport(path);
         match path.kind {
             PathKind::Relay => {
                 let address = path.endpoint.map_or("ADDRESS:PORT".to_owned(), |endpoint| endpoint.to_string());
-                step(format!("to {target} relayed by {}, encrypted{rtt}: {}", path.via.join(", "), path.reason))
+                step(format!("to {target} relayed by {}{over}, encrypted{rtt}: {}", path.via.join(", "), path.reason))
                     .warning(
                         Cause::Relayed,
                         format!("if a direct path is expected, test it with `meshctl trace {source} {address} --udp`"),
                     )
             }
             PathKind::Vxlan => step(format!("to {target} over VXLAN, unencrypted{rtt}")),
-            PathKind::Direct => step(format!("to {target}, direct and encrypted{rtt}")),
+            PathKind::Direct => step(format!("to {target}{over}, direct and encrypted{rtt}")),
         }
     }
 
@@ -222,6 +239,12 @@ impl Evidence {
         let label = self.target_label();
         if self.flow.protocol == Protocol::Udp {
             return Step::ok(Stage::Reply, node, "none and no ICMP error, which is normal for UDP");
+        }
+        if self.subnet.is_some() {
+            return Step::ok(Stage::Reply, node, format!("{node} forwarded the packet to {label}, but got no reply")).failed(
+                Cause::NoReply,
+                format!("check that {label} is up, its firewall, and with --route-keep-source its route to the pod range"),
+            );
         }
         Step::ok(Stage::Reply, node, format!("{label} received the packet but sent no reply"))
             .failed(Cause::NoReply, format!("check the firewall and routes inside {label}, and its listen queue"))
@@ -299,6 +322,10 @@ impl Evidence {
             }
         }
     }
+}
+
+const fn transport(path: &PathFacts) -> &'static str {
+    if path.is_tcp { " over TCP" } else { "" }
 }
 
 /// Fails with the step at which `node` dropped the packet.

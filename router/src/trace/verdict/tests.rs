@@ -50,6 +50,7 @@ fn evidence(at_source: Observation, at_target: Result<Observation, RpcError>) ->
         at_target: Some(at_target),
         is_watched: false,
         path: None,
+        subnet: None,
     }
 }
 
@@ -147,6 +148,26 @@ fn a_large_packet_is_black_holed_only_if_the_sender_is_not_told() {
     assert_eq!(cause(leg(Kind::TooBig { mtu: 1280 }, firewall())), Some(Cause::MtuBlackHole));
     assert_eq!(cause(leg(Kind::TooBig { mtu: 1280 }, pod())), None);
     assert_eq!(healthy().mtu_step(&healthy()).status, TraceStatus::Ok);
+}
+
+#[test]
+fn a_path_over_the_tcp_fallback_is_named() {
+    for is_tcp in [true, false] {
+        let path = PathFacts {
+            kind: PathKind::Direct,
+            is_up: true,
+            is_tcp,
+            via: Vec::new(),
+            reason: String::new(),
+            rtt_us: None,
+            mtu: 1400,
+            pod_mtu: 1400,
+            endpoint: None,
+            blocked_port: None,
+        };
+        let steps = Evidence { path: Some(path), ..healthy() }.steps();
+        assert_eq!(steps.iter().any(|step| step.detail.contains("to h2 over TCP")), is_tcp);
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod access;
 mod failover;
 mod overlaps;
+mod trace;
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
