@@ -62,4 +62,6 @@ pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]
 pub use rpc::message::reencode as reencode_rpc_message;
 #[doc(hidden)]
+pub use subnets::fuzzing::plan_subnet_advertisement;
+#[doc(hidden)]
 pub use trace::replay_trace_events;

@@ -5,6 +5,7 @@
 //! on gossip or on the size of the mesh.
 
 mod events;
+pub(crate) mod fuzzing;
 mod networks;
 mod plan;
 mod report;

@@ -63,6 +63,7 @@ targets!(
     credentials,
     admission,
     control,
+    subnet_routes,
     tcp_fallback,
     datagrams,
     packets,

@@ -17,6 +17,7 @@ mod ring;
 mod rows;
 mod settings;
 mod state;
+mod subnet_routes;
 mod takeover;
 mod tcp_fallback;
 mod tunnel;
@@ -58,6 +59,12 @@ pub const TARGETS: &[Target] = &[
         bound: bound(64, FRAME, 1100, 4),
     },
     Target { name: "control", run: links::control, seeds: links::control_seeds, bound: bound(64, FRAME, 1400, 2) },
+    Target {
+        name: "subnet_routes",
+        run: subnet_routes::run,
+        seeds: subnet_routes::seeds,
+        bound: bound(256, 2000, 1400, 40),
+    },
     Target { name: "tcp_fallback", run: tcp_fallback::run, seeds: tcp_fallback::seeds, bound: bound(64, 64, 9000, 1) },
     Target {
         name: "datagrams",
