@@ -22,6 +22,7 @@ echo "$*" >>/run/told
 case "$*" in
     "enable --now meshwork.service")
         line=$(sed -n 's/^ExecStart=//p' /etc/systemd/system/meshwork.service)
+        if [ -e /etc/meshwork/meshd.env ]; then set -a; . /etc/meshwork/meshd.env; fi
         $line >/run/log 2>&1 & echo $! >/run/daemon ;;
     "disable --now meshwork.service")
         kill $(cat /run/daemon); while kill -0 $(cat /run/daemon) 2>/dev/null; do sleep 0.05; done ;;

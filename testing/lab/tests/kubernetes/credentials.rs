@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::pod_network::{config_map, install};
 use crate::policy_input::kubectl;
+use crate::proxy::start_proxy;
 use crate::server::ApiServer;
 use crate::tools;
 
@@ -17,7 +18,8 @@ const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 
 #[test]
 fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
-    let lab = Lab::build("k8stoken").unwrap().hosts(2).environment(1, "MESHD_OTHER_RANGE", "10.64.0.0/12");
+    let lab = Lab::build("k8stoken").unwrap().hosts(3).flags(1, &["--tcp-listen", "443"]);
+    let lab = lab.environment(1, "MESHD_OTHER_RANGE", "10.64.0.0/12");
     // The default range overlaps this API server's Service CIDR.
     let lab = lab.environment(1, "MESHD_IPAM_RANGE", "10.48.0.0/12").without_daemons().unwrap();
     let (member, node) = (lab.host(1), lab.host(2));
@@ -26,13 +28,17 @@ fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
     api.apply(&json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "h2" } })).unwrap();
     member.meshctl(&["status", "--wait"]).unwrap();
 
+    // The cluster reaches the member only through the proxy in its settings.
+    let _proxy = start_proxy(lab.host(3), 3128, "");
+    lab.cut(1, 2).unwrap();
     let token = member.meshctl(&["token", "create", "--uses", "1", "--cluster", "west"]).unwrap();
-    install_chart_secret(node, &api, &token);
+    install_chart_settings(node, &api, &token, &format!("http://{}:3128", lab.host(3).underlay()[0]));
     thread::scope(|scope| {
         for state in ["first", "second"] {
             scope.spawn(move || prepare(node, state));
         }
     });
+    lab.heal().unwrap();
     let [issued] = &member.get::<Tokens>("/v1/tokens").unwrap().tokens[..] else { panic!("one token") };
     assert_eq!(issued.uses, 1, "the cluster is one use");
     assert_eq!(stored_secret(node, &api), secret_of(member));
@@ -83,13 +89,15 @@ fn the_secret_follows_a_rotation(member: &Host, node: &Host, api: &ApiServer) {
     }
 }
 
-/// Applies the Secret as the chart renders it.
-fn install_chart_secret(host: &Host, api: &ApiServer, token: &str) {
+/// Applies the Secret and the ConfigMaps as the chart renders them.
+fn install_chart_settings(host: &Host, api: &ApiServer, token: &str, proxy: &str) {
     let [file, manifest] = ["token", "settings.yaml"].map(|name| host.directory().join(name).display().to_string());
     fs::write(&file, token).unwrap();
     let (helm, value) =
         (tools::bin("kubernetes").join("helm").display().to_string(), format!("--set-file=join={file}"));
-    let template = [&helm, "template", "meshwork", CHART, "--namespace=kube-system", "--kube-version=1.34", &value];
+    let proxy = format!("--set=settings.HTTPS_PROXY={proxy}");
+    let template =
+        [&helm, "template", "meshwork", CHART, "--namespace=kube-system", "--kube-version=1.34", &value, &proxy];
     fs::write(&manifest, host.exec(template.into_iter().chain(["--show-only=templates/settings.yaml"])).unwrap())
         .unwrap();
     let output = kubectl(host, api, &["apply", "--validate=false", "-f", &manifest]);

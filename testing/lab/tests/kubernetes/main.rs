@@ -5,6 +5,10 @@
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/groups.rs"]
 mod groups;
+#[path = "../fixtures/joiner.rs"]
+mod joiner;
+#[path = "../fixtures/proxy.rs"]
+mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/server.rs"]
 mod server;

@@ -2,6 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails at the line that cannot continue")]
 
+#[path = "../fixtures/joiner.rs"]
+mod joiner;
+#[path = "../fixtures/proxy.rs"]
+mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod conformance;
+mod cross_cloud;
 mod delivery;
 mod diagnostics;
 mod images;

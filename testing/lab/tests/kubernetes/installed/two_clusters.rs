@@ -14,9 +14,9 @@ use super::resilience::{REASSIGNMENT_TARGET, owned};
 use super::{TIMEOUT, deployed, service, shell_blocks, web};
 
 /// Hosts of the first cluster, of which the second one is switched off later, and the host of the other cluster.
-const EAST: [u16; 2] = [1, 2];
-const WEST: u16 = 3;
-const WEST_NETWORKS: Networks =
+pub(super) const EAST: [u16; 2] = [1, 2];
+pub(super) const WEST: u16 = 3;
+pub(super) const WEST_NETWORKS: Networks =
     Networks { services: "10.97.0.0/16,fd00:97::/112", dns: "10.97.0.10", ..Networks::DUAL_STACK };
 /// Plain hosts and their NAT types.
 const PLAIN: [(u16, Nat); 2] = [(4, Nat::PortRestricted), (5, Nat::Symmetric)];
@@ -66,7 +66,7 @@ fn join(east: &Cluster<'_>, west: &Cluster<'_>) {
 }
 
 /// Both clusters store the new secret, and their pods stay connected.
-fn rotate_the_secret(east: &Cluster<'_>, west: &Cluster<'_>) {
+pub(super) fn rotate_the_secret(east: &Cluster<'_>, west: &Cluster<'_>) {
     let stored = |cluster: &Cluster<'_>| {
         cluster.kubectl(&["-n", "kube-system", "get", "secret", "meshwork", "-o", "jsonpath={.data.secret}"])
     };
@@ -86,7 +86,7 @@ fn clusters(host: &Host) -> Vec<String> {
 }
 
 /// Uses the pods on hosts that are never switched off.
-fn reach_each_other(east: &Cluster<'_>, west: &Cluster<'_>) {
+pub(super) fn reach_each_other(east: &Cluster<'_>, west: &Cluster<'_>) {
     let [theirs, ours] = [(west, WEST), (east, EAST[0])].map(|(cluster, host)| pod_on(cluster, host));
     eventually(TIMEOUT, "pods of two clusters to reach each other", || {
         let reaches = |cluster: &Cluster<'_>, from: &str, to: &[String]| {
@@ -99,7 +99,7 @@ fn reach_each_other(east: &Cluster<'_>, west: &Cluster<'_>) {
 }
 
 /// The name and addresses of the web pod on a host.
-fn pod_on(cluster: &Cluster<'_>, host: u16) -> (String, Vec<String>) {
+pub(super) fn pod_on(cluster: &Cluster<'_>, host: u16) -> (String, Vec<String>) {
     const WORDS: &str = "jsonpath={.items[0].metadata.name} {.items[0].status.podIPs[*].ip}";
     let node = format!("spec.nodeName=h{host}");
     let reported = cluster.kubectl(&["get", "pods", "-l", "app=web", "--field-selector", &node, "-o", WORDS]);

@@ -63,3 +63,17 @@ fn a_rotation_loses_no_packet_and_survives_interruption_offline_nodes_and_read_o
         assert!([original.as_str(), &rotated, &secret_of(first), key].iter().all(|secret| !shown.contains(*secret)));
     }
 }
+
+#[test]
+fn a_forced_rotation_ends_by_naming_the_nodes_of_unknown_release() {
+    let lab = Lab::build("rotateforce").unwrap().hosts(2).up().unwrap();
+    let [first, unknown] = [1, 2].map(|number| lab.host(number));
+    wait_for_members(&[first, unknown]);
+    unknown.stop().unwrap();
+    first.stop().unwrap();
+    first.start().unwrap();
+    wait_until("a refusal", || first.meshctl(&["secret", "rotate"]).unwrap_err().to_string().contains("(h2)"));
+    let output = first.namespace().output(first.meshctl_line(&["secret", "rotate", "--force", "--timeout", "1"]));
+    let messages = String::from_utf8(output.unwrap().stderr).unwrap();
+    assert!(messages.lines().last().unwrap().contains("the release on h2 is older or unknown"), "{messages}");
+}

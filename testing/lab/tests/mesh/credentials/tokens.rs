@@ -50,7 +50,12 @@ reset
 refused 'no uses left' "$TOKEN"
 refused 'incomplete or altered' "${TOKEN%?}"
 
-new_token --cluster b
+# A join that is refused for its cluster is not counted.
+new_token --cluster b --uses 1
+h2 cluster remove b
+refused 'was removed from the mesh' "$TOKEN"
+h2 token list | grep $ID | grep 0/1
+h2 cluster admit b
 meshctl join "$TOKEN"
 grep -q ^2b2b $STATE/secret
 [ ! -e $STATE/cluster-secret-0 ]

@@ -2,22 +2,14 @@
 
 use std::fs;
 
-use meshwork_lab::{Host, Lab, Running};
+use meshwork_lab::Lab;
 
 use super::{address, fallback, links_over_tcp, wait_for_reason, wait_on};
+use crate::proxy::start_proxy;
 use crate::support::can_ping;
 
 const PASSWORD: &str = "correct-horse";
 const WRONG_PASSWORD: &str = "battery-staple";
-
-fn start_proxy(host: &Host, port: u16, settings: &str) -> Running {
-    let file = host.directory().join(format!("tinyproxy-{port}.conf"));
-    fs::write(&file, format!("Port {port}\nListen {}\nConnectPort 443\n{settings}\n", host.underlay()[0])).unwrap();
-    let line = ["tinyproxy", "-d", "-c", file.to_str().unwrap()];
-    let proxy = host.namespace().spawn(line, &file.with_extension("log")).unwrap();
-    wait_on(host, "the proxy", || !host.exec(["ss", "-Hltn", "sport", &port.to_string()]).unwrap().is_empty());
-    proxy
-}
 
 /// h1 listens and h2 runs the proxies. h3 and h4 reach nothing else.
 #[test]
