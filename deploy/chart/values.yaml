@@ -48,7 +48,7 @@ acceptRoutes: []
 tcpFallback:
   # Accept members on this TCP port of every node, such as 443. 0 disables the listener.
   port: 0
-  # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT.
+  # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT. It also applies to `join`.
   proxySecret: ""
 
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.

@@ -137,13 +137,16 @@ fn revoke_the_host(east: &Cluster<'_>, west: &Cluster<'_>, lab: &Lab, targets: &
     nodes.iter().for_each(|node| wait_on(node, "a path to the host", || has_path(node)));
     let report = thread::scope(|scope| {
         let started = Instant::now();
-        let command = scope.spawn(|| east.shell(&["kubectl meshwork peer revoke h4 --timeout 2m".to_owned()]));
-        nodes.iter().for_each(|node| wait_on(node, "the end of the host's session", || !has_path(node)));
+        let command =
+            scope.spawn(|| east.shell(&["kubectl meshwork --node h2 peer revoke h4 --timeout 2m".to_owned()]));
+        for node in nodes {
+            wait_on(node, "the end of the host's session", || command.is_finished() || !has_path(node));
+        }
         took_within("both clusters disconnected the revoked host", started.elapsed(), Duration::from_secs(10));
         command.join().unwrap()
     });
     assert!(report.contains("Revoked:  h4") && report.contains("Rotation: complete"), "{report}");
-    assert!(!targets.iter().any(|target| can_ping(edge, target)));
+    assert!(!nodes.into_iter().any(has_path) && !targets.iter().any(|target| can_ping(edge, target)));
     wait_on(nodes[0], "the new secret in both clusters", || {
         stored_secret(east) != original && stored_secret(east) == stored_secret(west)
     });
@@ -180,7 +183,7 @@ fn a_copy_of_its_disk_cannot_rejoin(east: &Cluster<'_>, lab: &Lab, targets: &[&s
     reach(thief, targets);
 }
 
-/// The active advertiser loses the underlay.
+/// The active advertiser loses both of its networks, so that the other cannot relay to it.
 fn the_route_fails_over(west: &Cluster<'_>, lab: &Lab) {
     let node = lab.host(WEST);
     let route = || node.get::<SubnetRoutes>("/v1/routes").unwrap().routes.swap_remove(0);
@@ -189,6 +192,7 @@ fn the_route_fails_over(west: &Cluster<'_>, lab: &Lab) {
     let active: u16 = route().active.unwrap().nickname[1..].parse().unwrap();
     let others: Vec<u16> = (1..=SPARE).filter(|number| *number != active).collect();
     lab.partition(&[&[active], &others]).unwrap();
+    lab.host(active).exec(["ip", "link", "set", "lan", "down"]).unwrap();
     let started = Instant::now();
     reach(node, &[SERVER]);
     took_within("the subnet route failed over", started.elapsed(), Duration::from_secs(5));

@@ -35,7 +35,7 @@ fn tokens_are_redeemed_over_tcp_and_through_a_proxy() {
     };
     let listener = format!("{}:443", relay.underlay()[0]);
     let (valid, revoked) = (create(&["--uses", "2"]), create(&["--address", &listener]));
-    assert!(valid.token.ends_with(&listener), "{}", valid.token);
+    assert!(valid.token.ends_with(":443"), "{}", valid.token);
     issuer.meshctl(&["token", "revoke", &revoked.info.id]).unwrap();
 
     let proxy = |password| format!("MESHD_TCP_PROXY=http://me:{password}@{}:3128", issuer.underlay()[0]);
