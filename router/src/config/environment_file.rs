@@ -20,6 +20,7 @@ pub(crate) fn read() -> Result<BTreeMap<String, String>, String> {
 
 /// The last assignment of a name wins.
 pub(crate) fn parse(text: &str) -> BTreeMap<String, String> {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
     let joined = lines.collect::<Vec<_>>().join("\n").replace("\\\n", "");
     let assignments = joined.lines().filter_map(|line| line.split_once('='));
@@ -46,7 +47,7 @@ mod tests {
 
     #[test]
     fn comments_quotes_escapes_and_continued_lines_are_read() {
-        let text = "# A=no\n;B=no\n\nA=old\n A = x=$y#z \r\nB='a\\b'\nC=\"a\\b\\\"\"\nD=a\\$,\\\nb\nword\n";
+        let text = "# A=no\n;B=no\n\rA=old\n A = x=$y#z \r\nB='a\\b'\rC=\"a\\b\\\"\"\nD=a\\$,\\\nb\nword\n";
         let expected = [("A", "x=$y#z"), ("B", "a\\b"), ("C", "a\\b\""), ("D", "a$,b")];
         assert_eq!(parse(text), expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
     }
