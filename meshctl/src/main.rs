@@ -22,6 +22,7 @@ mod output;
 mod ping;
 mod pods;
 mod policy;
+mod pool;
 mod progress;
 mod remove;
 mod report;

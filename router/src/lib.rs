@@ -9,6 +9,7 @@
 //! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
+//! - `pools`: address pools that are created at run time, and their isolation
 //! - `rpc`: encrypted requests between nodes
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
@@ -39,6 +40,7 @@ pub mod observe;
 pub mod paths;
 pub mod peering;
 pub mod policy;
+mod pools;
 mod random;
 mod rpc;
 mod runtime_files;
@@ -59,6 +61,8 @@ pub use credentials::redeem_token;
 pub use fallback::fuzzing::parse_tcp_fallback_input;
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
+#[doc(hidden)]
+pub use pools::fuzzing::{parse_pool_input, pool_input_seeds};
 #[doc(hidden)]
 pub use rpc::message::reencode as reencode_rpc_message;
 #[doc(hidden)]

@@ -33,6 +33,8 @@ pub(crate) struct Restored {
     pub(crate) dns_records: BTreeMap<String, Vec<NameRecord>>,
     pub(crate) exports: BTreeMap<String, Vec<ExportedService>>,
     pub(crate) revocations: BTreeMap<String, RevocationRecord>,
+    /// The encoded catalog of pools.
+    pub(crate) pools: Option<Vec<u8>>,
     pub(crate) exposed: bool,
     pub(crate) policy_controller: bool,
 }
@@ -50,6 +52,7 @@ impl Restored {
             dns_records: logged("the static DNS records", state.names()).unwrap_or_default(),
             exports: logged("the service exports", state.offers()).unwrap_or_default(),
             revocations: logged("the revoked clusters; peers will resend them", state.cut_offs()).unwrap_or_default(),
+            pools: logged("the pools; peers will resend them", state.pools()).flatten(),
             exposed: logged("whether the host is exposed; hiding it", state.is_on(Switch::Exposed)).unwrap_or(false),
             policy_controller: logged("whether mesh-npc is in use; pods will wait for it", controller).unwrap_or(true),
         }

@@ -4,6 +4,7 @@ mod clusters;
 mod links;
 mod multicast;
 mod paths;
+mod pools;
 mod reports;
 mod subnet_routes;
 mod tcp_fallback;
@@ -19,6 +20,7 @@ pub use multicast::{Group, GroupSender, Multicast};
 pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };
+pub use pools::{Pool, PoolRemoval, PoolRequest, PoolSource, PoolState, Pools};
 pub use reports::{PathsReport, RemovalReport, StatusReport};
 use serde::{Deserialize, Serialize};
 pub use subnet_routes::{AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};

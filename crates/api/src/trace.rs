@@ -188,6 +188,8 @@ pub enum TraceCause {
     NoEndpoints,
     /// Network policy denies the connection.
     Policy,
+    /// One end is in an isolated pool, and the other is not in that pool.
+    PoolIsolation,
     /// A firewall of other software dropped the packet.
     Firewall,
     /// One of Meshwork's own filters dropped the packet.

@@ -33,7 +33,7 @@ pub(crate) const CACHE_BYTES: usize = 2 << 20;
 /// Row size limit. A lease with many labels takes a few hundred bytes.
 const MAX_ROW: usize = 1 << 20;
 
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(crate) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const RING: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("ring");
 const LEASES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("leases");
 /// Lease origins, by lease key. A separate table, so that older builds ignore it. A missing row means the default origin.
@@ -201,10 +201,10 @@ fn peer_id(key: &[u8]) -> Result<PeerId, Fault> {
 }
 
 /// A row as it is stored: key and value.
-type Row = (Vec<u8>, Vec<u8>);
+pub(crate) type Row = (Vec<u8>, Vec<u8>);
 
 /// All rows of a table that older databases lack.
-fn optional_rows(
+pub(crate) fn optional_rows(
     transaction: &ReadTransaction,
     table: TableDefinition<'_, &'static [u8], &'static [u8]>,
 ) -> Result<Vec<Row>, Fault> {
@@ -489,11 +489,11 @@ fn put_number(meta: &mut redb::Table<'_, &'static str, &'static [u8]>, key: &str
     Ok(())
 }
 
-fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     frame::encode(value)
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
     frame::decode(bytes, MAX_ROW).map_err(|error| Fault::damaged(format!("cannot decode a row: {error}")))
 }
 

@@ -13,6 +13,7 @@ mod error;
 mod file;
 mod node;
 mod peer;
+mod pools;
 mod secret;
 mod storage;
 
@@ -21,4 +22,5 @@ pub use database::{ExportedService, Switch};
 pub use error::{SecretFileError, StateError};
 pub use node::{NodeState, Revision};
 pub use peer::KnownPeer;
+pub use pools::LeasePool;
 pub use secret::{LoadedSecrets, SecretWarning, create_secret, load_secret_files};

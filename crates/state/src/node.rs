@@ -288,14 +288,14 @@ impl NodeState {
         self.write(|transaction| database::put_switch(transaction, switch, on))
     }
 
-    fn read<T>(&self, work: impl FnOnce(&Database) -> Result<T, Fault>) -> Result<T, StateError> {
+    pub(crate) fn read<T>(&self, work: impl FnOnce(&Database) -> Result<T, Fault>) -> Result<T, StateError> {
         let mut store = self.store();
         let path = self.database_path();
         let database = store.ready(&path, &self.identity)?;
         database::catch_corruption(|| work(database)).map_err(|fault| in_use_error(&path, fault))
     }
 
-    fn write(&self, work: impl FnOnce(&WriteTransaction) -> Result<(), Fault>) -> Result<(), StateError> {
+    pub(crate) fn write(&self, work: impl FnOnce(&WriteTransaction) -> Result<(), Fault>) -> Result<(), StateError> {
         let mut store = self.store();
         let path = self.database_path();
         let next = store.revision.next();

@@ -54,8 +54,8 @@ pub use io::stream_input::StreamInput;
 pub use io::tunnel::Tunnel;
 pub use lane::MAX_WORKERS;
 pub use multicast::{
-    BROADCAST, Flow, HOST, Listeners, MulticastConfig, MulticastSink, MulticastTable, PolicyExemption, PolicyQuery,
-    SenderTraffic, Verdicts,
+    BROADCAST, Flow, HOST, Listeners, MulticastConfig, MulticastIsolation, MulticastScope, MulticastSink,
+    MulticastTable, PolicyExemption, PolicyQuery, SenderTraffic, Verdicts,
 };
 pub use relay::MAX_RELAYS;
 pub use stream::{StreamSink, is_stream_address, stream_address};

@@ -20,20 +20,14 @@ pub(super) fn check_new(view: &View<'_>, requester: &Requester, request: &LeaseR
     if view.config.is_reserved(address) {
         return Err(LeaseError::Reserved { address, range: view.config.range4 });
     }
-    match (request.pool.clone().zip(pool), view.space.pools().of(address)) {
-        (Some((pool, range)), _) if !range.contains(&address) => {
-            return Err(LeaseError::OutsidePool { address, pool, range });
-        }
-        (None, Some(pool)) if request.claim.is_none() => {
-            return Err(LeaseError::InPool { address, pool: pool.to_owned() });
-        }
-        _ => {}
+    if let Some((pool, range)) = request.pool.clone().zip(pool).filter(|(_, range)| !range.contains(&address)) {
+        return Err(LeaseError::OutsidePool { address, pool, range });
     }
     if let Some(PodKey { sandbox, interface }) = view.space.holder(address.into()).cloned() {
         return Err(LeaseError::AddressInUse { address, sandbox, interface });
     }
     match remote_owner(view, address) {
-        Some(owner) if request.claim.is_none() => Err(LeaseError::OwnedElsewhere { address, owner }),
+        Some(owner) if remote_claim(view, request).is_none() => Err(LeaseError::OwnedElsewhere { address, owner }),
         Some(owner) if requester.is_denied(Some(address.into()), owner) => {
             let part = prefix_at(address.into(), view.config.max_prefix_len()).trunc();
             Err(LeaseError::HeldElsewhere { address, owner, part })
@@ -71,9 +65,10 @@ pub(super) fn choose_ipv6(view: &View<'_>, request: &LeaseRequest) -> Option<Ipv
     claimed.or_else(|| retained(view, request, Lease::ipv6)).or_else(|| view.space.next6())
 }
 
-/// The address that a request claims from a peer, and that peer.
+/// The address that a request claims from a peer, and that peer. An address in a pool is always claimed, because pools span nodes.
 pub(crate) fn remote_claim(view: &View<'_>, request: &LeaseRequest) -> Option<(Ipv4Addr, PeerId)> {
-    let address = request.claim.and(request.wished)?;
+    let address =
+        request.wished.filter(|address| request.claim.is_some() || view.space.pools().of(*address).is_some())?;
     Some((address, remote_owner(view, address)?))
 }
 

@@ -163,7 +163,7 @@ pub enum LeaseError {
         held: Ipv4Addr,
     },
     /// There is no such pool.
-    #[error("there is no pool {pool} on this node (configured: {known}); set the same --ipam-pool on every node")]
+    #[error("there is no pool {pool} on this node (known: {known}); create it with `meshctl pool create`")]
     UnknownPool {
         /// The requested pool.
         pool: String,
@@ -180,7 +180,7 @@ pub enum LeaseError {
         /// Its addresses.
         range: Ipv4Net,
     },
-    /// The requested address is in a pool that the request does not name.
+    /// No longer returned: a requested address implies its pool.
     #[error("{address} is reserved for pool {pool}: name that pool in the request")]
     InPool {
         /// The requested address.

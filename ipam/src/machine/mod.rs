@@ -195,7 +195,7 @@ impl Ipam {
         self.auto_removal.set_timeout(timeout);
     }
 
-    /// Reserves pools for the requests that name them. Call it at startup. Existing leases are not affected.
+    /// Reserves pools for the requests that name them or one of their addresses. Existing leases are not affected.
     pub fn keep_apart(&mut self, pools: Pools) {
         self.space.set_pools(pools);
         self.rebuild();

@@ -60,13 +60,14 @@ fn a_pool_serves_only_requests_that_name_it() {
     for (request, code) in [
         (of_pool("e", "db"), "unknown_pool"),
         (of_pool("any", "web"), "address_in_use"),
-        (specific("e", None, 2), "address_not_ours"),
         (specific("e", Some("web"), 9), "address_not_ours"),
     ] {
         let refused = mesh.ask(0, request.clone()).unwrap_err();
         assert_eq!(refused.code(), code, "{request:?}: {refused}");
     }
     assert_eq!(mesh.ask(0, specific("e", Some("web"), 2)).unwrap().octets()[3], 2);
+    mesh.release(0, "e");
+    assert_eq!(mesh.ask(0, specific("e", None, 2)).unwrap().octets()[3], 2, "an address implies its pool");
 }
 
 #[test]

@@ -205,6 +205,12 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<IpamCommand>,
     },
+    /// Create, list and remove address pools
+    #[command(alias = "pools")]
+    Pool {
+        #[command(subcommand)]
+        command: Option<crate::pool::PoolCommand>,
+    },
     /// Show recent events
     ///
     /// Times are in the local time zone. `-o wide` adds milliseconds, the UTC offset and the daemon's uptime.

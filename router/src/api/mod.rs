@@ -17,6 +17,7 @@ mod netcheck;
 mod ping;
 mod pods;
 mod policy;
+mod pools;
 mod remote;
 mod rotation;
 mod routes;

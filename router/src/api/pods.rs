@@ -42,10 +42,11 @@ pub(super) async fn lease(State(services): State<Services>, Body(request): Body<
 pub(super) async fn create_lease(services: &Services, request: LeaseRequest) -> Result<Lease, ApiError> {
     check(&request)?;
     let mtu = request.mtu;
-    let lease = match services.allocator.lease(into_ipam(request).await?, LEASE_DEADLINE).await {
+    let lease = match super::pools::lease(services, into_ipam(request).await?, LEASE_DEADLINE).await {
         Ok(lease) => lease,
         Err(error) => return Err(refused(services, error).await?),
     };
+    super::pools::isolate_unlinked(services, &lease).await?;
     let mut lease = services.node.lease_model(lease).await?;
     lease.mtu = mtu.map_or(lease.mtu, |wished| wished.min(lease.mtu));
     Ok(lease)

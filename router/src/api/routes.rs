@@ -84,6 +84,8 @@ fn router(context: Context) -> Router {
         .route("/v1/ipam/trust", post(trust))
         .route("/v1/ipam/check", get(leases::check))
         .route("/v1/ipam/reclaim", post(leases::reclaim))
+        .route("/v1/pools", get(super::pools::list).post(super::pools::create))
+        .route("/v1/pools/remove", post(super::pools::remove))
         .route("/v1/drain", post(drain))
         .route("/v1/version", get(version))
         .route("/v1/events", get(streams::events))

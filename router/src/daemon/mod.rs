@@ -291,6 +291,8 @@ async fn assemble(
         link_events,
     )?;
     let allocator = Allocator::start(ipam, state, liveness, address_events)?;
+    // The queue is still empty, so this precedes every lease.
+    allocator.set_pools(crate::pools::restored_table(&config, allocator.store().restored().pools.as_deref()), None);
     let held = guard::on_loopback(&nft::list_table("inet", guard::TABLE_NAME)?.unwrap_or_default());
     let manage_firewall = settings.host_firewall == HostFirewall::Auto;
     let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, manage_firewall)?);

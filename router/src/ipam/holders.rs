@@ -12,6 +12,9 @@ use meshwork_wire::record::{PodRecord, Pods};
 use super::owners::{OwnerIndex, Owners};
 use crate::membership::Mesh;
 
+/// [`Holder::who`] for a node's own address.
+pub(crate) const NODE_HOLDER: &str = "the node itself";
+
 /// A pod or node with an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
@@ -73,14 +76,14 @@ impl KnownHolders {
 }
 
 /// Local pods, then remote pods, then nodes.
-fn holders(mesh: &Mesh, leases: &Leases) -> impl Iterator<Item = Holder> {
+pub(crate) fn holders(mesh: &Mesh, leases: &Leases) -> impl Iterator<Item = Holder> {
     let local = leases.values().filter(|lease| !lease.is_node());
     let local = local.flat_map(|lease| of_pod(mesh.me(), describe_lease(lease), &lease.pod));
     let remote =
         mesh.gossip().entries::<Pods>().filter(|(node, ..)| *node != mesh.me() && !mesh.trust().excludes(*node));
     let remote = remote.flat_map(|(node, name, pod)| of_pod(node, name_pod(&name.sandbox, &pod), &pod));
     let nodes = mesh.records().iter().flat_map(|(node, record)| {
-        let who = || "the node itself".to_owned();
+        let who = || NODE_HOLDER.to_owned();
         record.overlay.iter().map(move |address| Holder { address: *address, node: *node, who: who() })
     });
     local.chain(remote).chain(nodes)

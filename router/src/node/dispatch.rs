@@ -27,6 +27,7 @@ use crate::paths::probe_socket::Frame;
 use crate::paths::vxlan_peers;
 use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
 use crate::peering::manager;
+use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
 use crate::subnets::Advertisements;
@@ -144,6 +145,7 @@ impl Node {
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
+            PoolDefinitions::ID | PoolMembers::ID => self.dirty.overlay |= self.pools.peer_changed(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
             LabelRequests::ID => {
                 self.labels.peer_changed(&self.mesh, origin);
@@ -172,6 +174,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
+        self.dirty.overlay |= self.pools.peer_changed(&self.mesh, peer);
         self.io.keyring_peers_changed.notify_one();
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
@@ -316,6 +319,7 @@ impl Node {
             self.update_exports(now);
         }
         self.dirty.overlay |= self.quarantine.update(&view);
+        self.dirty.overlay |= self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
         for (lease, (address, owner)) in self.quarantine.take_unreported(&view) {
             self.lease_events.quarantined(&self.lease_model(lease), address, &self.mesh.peer_name(owner));
         }
@@ -336,6 +340,7 @@ impl Node {
         self.mesh.gossip_mut().record_lag(now.saturating_duration_since(due));
         self.mesh.handle_timeout(now);
         self.dirty.paths |= self.tunnel_peers.handle_timeout(now);
+        self.dirty.paths |= self.pools.needs_retry();
         if self.subnets.handle_timeout(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
             // A failover does not wait for a batch.
             (self.dirty.paths, self.dirty.overlay) = (true, true);

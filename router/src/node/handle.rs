@@ -38,7 +38,9 @@ use crate::observe::health::Measurement;
 use crate::observe::work::Work;
 use crate::paths;
 use crate::peering::control::inbound_probe::InboundProbes;
+use crate::pools::PoolError;
 use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
+use crate::store::WriteResult;
 
 /// Enough for a burst of CNI calls and scrapes.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -111,6 +113,15 @@ impl NodeHandle {
     pub(crate) async fn set_exposed(&self, exposed: bool) -> Result<Result<Vec<IpAddr>, KernelError>, NodeGone> {
         let (addresses, applied) = self.ask(move |node| node.expose(exposed)).await?;
         Ok(applied.await.map(|()| addresses))
+    }
+
+    /// Returns once the kernel isolates every lease that has been granted.
+    pub(crate) async fn apply_isolation(&self) -> Result<Result<(), KernelError>, NodeGone> {
+        let applied = self.ask(|node| {
+            node.update_pools(Instant::now());
+            node.io.kernel.put(node.overlay())
+        });
+        Ok(applied.await?.await)
     }
 
     /// Calls a method on another node or on this one.
@@ -190,6 +201,15 @@ impl NodeHandle {
             tokens::join_settings(&node.mesh, cluster);
 
         fn ipam() -> model::Ipam = node.ipam();
+        fn pools() -> model::Pools = node.pools.report(&node.mesh, &node.io.allocator.view().leases);
+        fn create_pool(request: model::PoolRequest) -> Result<(model::Pool, Option<WriteResult>), PoolError> = {
+            let leases = &node.io.allocator.view().leases;
+            node.pools.create(Instant::now(), &mut node.mesh.writer(), leases, &request).map(|pool| (pool, save_pools(node)))
+        };
+        fn remove_pool(request: model::PoolRemoval) -> Result<Option<WriteResult>, PoolError> = {
+            let leases = &node.io.allocator.view().leases;
+            node.pools.remove(Instant::now(), &mut node.mesh.writer(), leases, &request).map(|()| save_pools(node))
+        };
         fn known_holders() -> KnownHolders = node.known_holders();
         fn holder_of(address: Ipv4Addr, block: Ipv4Net) -> Option<String> = node.holder_of(address, block);
         fn drain() -> () = node.drain();
@@ -233,6 +253,11 @@ impl NodeHandle {
         fn watch_node_pods() -> (Vec<NodePods>, Watcher<PeerId>) = node.watch_node_pods();
         fn has_synced_pods() -> bool = node.has_heard_of_others();
     }
+}
+
+/// Returns `None` if the allocator's queue is full.
+fn save_pools(node: &mut Node) -> Option<WriteResult> {
+    node.pools.save(|table, catalog| node.io.allocator.set_pools(table, Some(catalog)))
 }
 
 /// The callback with which the tunnel requests relay candidates. It may be created before the event loop runs.

@@ -82,6 +82,7 @@ use crate::peering::control::LinkEvent;
 use crate::peering::duplicates::RollbackDetector;
 use crate::peering::manager::Peering;
 use crate::policy::labels::Labels;
+use crate::pools::Pools;
 use crate::rpc::Rpc;
 use crate::services::exports::Exports;
 pub use crate::services::exports::{ExportError, HOST};
@@ -122,6 +123,7 @@ pub struct Node {
     owners: Owners,
     own: OwnAddress,
     quarantine: Quarantine,
+    pools: Pools,
 
     host: Host,
     node_addresses: NodeAddresses,
@@ -309,6 +311,7 @@ impl Node {
             owners: Owners::default(),
             own: OwnAddress::new(&view),
             quarantine: Quarantine::default(),
+            pools: Pools::new(now, &mut mesh.writer(), restored.pools.as_deref(), allocator.local_pools()),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
             node_addresses: NodeAddresses::new(&config, exempt_ports),
             endpoints: Endpoints::new(now, config.advertise.clone()),
@@ -484,8 +487,21 @@ impl Node {
             self.dirty.overlay = true;
         }
         if std::mem::take(&mut self.dirty.overlay) {
+            self.update_pools(now);
             self.io.kernel.apply(self.overlay());
             self.subscriptions.links_changed();
+        }
+    }
+
+    /// Must precede every desired state that has a new pod.
+    fn update_pools(&mut self, now: Instant) {
+        self.pools.update(now, &mut self.mesh.writer());
+        self.pools.flush(|table, catalog| self.io.allocator.set_pools(table, Some(catalog)).is_some());
+        // The view is read last, so that it has every lease that the pools name.
+        self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
+        let is_complete = self.pools.has_isolation() && self.has_heard_of_others();
+        if let Some(isolation) = self.pools.poll_isolation(&self.io.allocator.view(), is_complete) {
+            self.io.kernel.set_isolation(isolation);
         }
     }
 
@@ -539,8 +555,12 @@ impl Node {
     fn update_multicast(&mut self, now: Instant) {
         let (view, host) = (self.io.allocator.view(), self.host.is_exposed().then(|| self.own.addresses()));
         let index_of = |name: &str| Some(self.io.netlink.link(name).ok()??.index);
-        if self.subscriptions.update_links(now, &self.pods, &view, host, index_of) {
+        let links_changed = self.subscriptions.update_links(now, &self.pods, &view, host, index_of);
+        if links_changed {
             self.io.multicast_links_changed.notify_one();
+        }
+        if let Some(isolation) = self.pools.poll_multicast(links_changed, || self.subscriptions.pod_links()) {
+            self.io.tunnel.set_multicast_isolation(isolation);
         }
         if let Some(table) = self.subscriptions.poll_table(now, &mut self.mesh.writer()) {
             self.io.tunnel.set_groups(table);

@@ -118,6 +118,7 @@ impl Node {
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
         reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
         reasons.extend(self.node_addresses.fault(&self.mesh));
+        reasons.extend(self.pools.faults());
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         reasons
     }
@@ -373,6 +374,7 @@ impl Node {
     pub fn confirm(&mut self, link: &str, lease: PodKey) -> impl Future<Output = Result<(), KernelError>> + use<> {
         self.pods.confirm(link.to_owned(), lease);
         self.subscriptions.link_created(link);
+        self.update_pools(Instant::now());
         self.io.kernel.route_pod(link.to_owned(), self.overlay())
     }
 
@@ -428,6 +430,7 @@ impl Node {
             self.subscriptions.links_changed();
             self.update_exports(Instant::now());
         }
+        self.update_pools(Instant::now());
         (self.own.addresses().to_vec(), self.io.kernel.put(self.overlay()))
     }
 

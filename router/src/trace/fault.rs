@@ -7,7 +7,7 @@ use super::flow::Kind;
 use super::journey::{DroppingRule, Journey};
 use super::kube_proxy;
 use super::protocol::End;
-use crate::datapath::kernel::{POLICY_TABLE, guard, is_pod_link, services};
+use crate::datapath::kernel::{POLICY_TABLE, guard, is_pod_link, isolation, services};
 use crate::health::firewall::Culprit;
 
 /// The common prefix of Meshwork's tables, and of the devices that lead to other nodes.
@@ -64,6 +64,8 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
     match (table, chain) {
         (services::TABLE_NAME, _) => kube_proxy::no_endpoints(address),
         (POLICY_TABLE, _) => by_policy(chain, known.policy),
+        (guard::TABLE_NAME, _) if chain.starts_with(isolation::EGRESS) => by_isolation("source", text),
+        (guard::TABLE_NAME, _) if chain.starts_with(isolation::INGRESS) => by_isolation("destination", text),
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
                 .failed(Cause::HostHidden, "run `meshctl expose` on that node")
@@ -80,6 +82,14 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
         }
         _ => by_other_firewall(chain, known.culprit),
     }
+}
+
+/// The rule's comment names the pool.
+fn by_isolation(end: &str, rule: Option<&String>) -> Step {
+    let name = rule.and_then(|rule| rule.split_once("\"pool ")?.1.split_once('"')).map(|(name, _)| name);
+    let pool = name.map_or("an isolated pool".to_owned(), |name| format!("the isolated pool {name}"));
+    Step::ok(Stage::Firewall, "", format!("the {end} is in {pool}, and the other end is not a member"))
+        .failed(Cause::PoolIsolation, "attach both pods to the same pool; see `meshctl pool list` on both nodes")
 }
 
 /// IPVS and iptables-legacy report no events.
@@ -207,6 +217,7 @@ mod tests {
             ("meshwork-npc", "deny_egress", "drop", Cause::Policy),
             ("meshwork-npc-interlock-7", "input", "drop", Cause::Policy),
             ("meshwork", "hide", "reject", Cause::HostHidden),
+            ("meshwork", "isolated_to_0123456789abcdef", "drop", Cause::PoolIsolation),
             ("meshwork", "guard", "drop", Cause::MeshFilter),
         ] {
             let mut journey = journey(Checkpoint::Before(Hook::Forward));

@@ -64,6 +64,9 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/ipam/check", "List IPAM inconsistencies").returns::<check::Check>();
     api.post("/v1/ipam/trust", "Accept the local IPAM state without witnesses").returns::<model::Done>();
     api.post("/v1/ipam/reclaim", "Free orphaned leases").body::<check::Reclaim>().returns::<check::Reclaimed>();
+    api.get("/v1/pools", "List address pools").returns::<model::Pools>();
+    api.post("/v1/pools", "Create a pool; idempotent").body::<model::PoolRequest>().returns::<model::Pool>();
+    api.post("/v1/pools/remove", "Remove a pool").body::<model::PoolRemoval>().returns::<model::Done>();
     api.post("/v1/drain", "Stop leasing and transfer this node's blocks")
         .body::<model::Drain>()
         .returns::<model::Drained>();

@@ -249,6 +249,13 @@ impl Tunnel {
         self.shared.driver.with_machine(|machine, _| machine.set_groups(groups));
     }
 
+    /// Confines multicast to isolated pools. Call it before [`Self::set_groups`] adds an isolated link.
+    pub fn set_multicast_isolation(&self, isolation: crate::MulticastIsolation) {
+        if let Some(multicast) = &self.shared.multicast {
+            multicast.isolation.store(Arc::new(isolation));
+        }
+    }
+
     /// Sends a multicast IP packet on one link.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! The router supplies a complete [`MulticastTable`] table, which the packet threads consult once per batch.
 
 pub(crate) mod flow;
+mod isolation;
 pub(crate) mod senders;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use meshwork_sys::multicast::MulticastSocket;
 use meshwork_wire::PeerId;
 
 pub use flow::Flow;
+pub use isolation::{MulticastIsolation, MulticastScope};
 pub use senders::SenderTraffic;
 
 /// The pseudo-link of the host, whose multicast passes through the TUN.

@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 
 use super::desired::Overlay;
 use super::filters::{Filters, PerimeterDrops};
+use super::isolation::Isolation;
 use super::node_traffic::NodeTraffic;
 use super::perimeter::Perimeter;
 use super::subnet_traffic::SubnetTraffic;
@@ -56,6 +57,7 @@ pub(super) enum Request {
     ProtectPolicy(bool),
     NodeTraffic(NodeTraffic),
     SubnetTraffic(SubnetTraffic),
+    Isolation(Isolation),
     TcpListener(Option<SocketAddr>),
     Stop,
 }
@@ -220,6 +222,11 @@ impl KernelDriver {
     /// Sets the subnet routes. They take effect with the next desired state.
     pub(crate) fn set_subnet_traffic(&self, traffic: SubnetTraffic) {
         self.request(Request::SubnetTraffic(traffic));
+    }
+
+    /// Sets the isolated pools. They take effect with the next desired state at the latest.
+    pub(crate) fn set_isolation(&self, isolation: Isolation) {
+        self.request(Request::Isolation(isolation));
     }
 
     /// Sets the bound TCP listener that the host firewall must admit. It takes effect with the next desired state.

@@ -1,6 +1,6 @@
 //! The packet filtering state of the kernel thread: which guard rules are installed, and what depends on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,6 +9,7 @@ use meshwork_sys::{Result, nft};
 
 use super::desired::Overlay;
 use super::host_firewall::HostFirewall;
+use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
@@ -22,6 +23,9 @@ pub(super) struct Filters {
     installed: String,
     transactions: Transactions,
     perimeter: Perimeter,
+    isolation: Isolation,
+    /// The isolated pools that have objects in the kernel.
+    installed_pools: BTreeSet<u64>,
     interlock: PolicyInterlock,
     host_firewall: HostFirewall,
     tcp_listener: Option<SocketAddr>,
@@ -34,6 +38,8 @@ impl Filters {
             installed: String::new(),
             transactions: Transactions::default(),
             perimeter,
+            isolation: Isolation::default(),
+            installed_pools: isolation::installed()?,
             interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
             tcp_listener: None,
@@ -46,12 +52,17 @@ impl Filters {
     }
 
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
-        let read = COUNTERS.into_iter().filter_map(|name| Some((name, *counters.get(name)?)));
+        let read =
+            COUNTERS.into_iter().chain([isolation::COUNTER]).filter_map(|name| Some((name, *counters.get(name)?)));
         self.drops.lock().unwrap_or_else(PoisonError::into_inner).extend(read);
     }
 
     pub(super) fn set_tcp_listener(&mut self, address: Option<SocketAddr>) {
         self.tcp_listener = address;
+    }
+
+    pub(super) fn set_isolation(&mut self, isolation: Isolation) {
+        self.isolation = isolation;
     }
 
     /// Returns whether the setting changed.
@@ -87,9 +98,11 @@ impl Filters {
         if let Some(subnets) = routing.subnets() {
             subnet_traffic::firewall::append(&mut script, overlay, subnets, routing.nodes().is_some());
         }
+        isolation::append(&mut script, overlay, &self.isolation);
         let outdated = script != self.installed;
         if outdated {
-            self.apply(&script)?;
+            self.apply(&format!("{script}{}", isolation::removal(&self.installed_pools, &self.isolation)))?;
+            self.installed_pools = self.isolation.pools.keys().copied().collect();
             self.installed = script;
         }
         // After the guard, which filters what the host firewall is about to let through.

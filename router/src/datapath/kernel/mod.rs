@@ -16,6 +16,7 @@ mod filters;
 pub mod guard;
 mod host_firewall;
 pub(crate) mod iptables_save;
+pub(crate) mod isolation;
 pub(crate) mod legacy_tables;
 mod nexthop_ids;
 pub(crate) mod node_traffic;

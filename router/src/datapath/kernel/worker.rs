@@ -189,6 +189,7 @@ impl Worker {
                 }
                 Request::NodeTraffic(traffic) => self.policy_routing.stage_nodes(traffic),
                 Request::SubnetTraffic(traffic) => self.policy_routing.stage_subnets(traffic),
+                Request::Isolation(isolation) => self.filters.set_isolation(isolation),
                 Request::TcpListener(address) => self.filters.set_tcp_listener(address),
                 Request::Changed(_) | Request::ProtectPolicy(_) => {}
                 Request::Stop => return ControlFlow::Break(()),

@@ -110,6 +110,7 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         Request::Release { reply, .. } | Request::ReleaseUnchanged { reply, .. } => drop(reply.send(Err(busy()))),
         Request::Remove { reply, .. } => drop(reply.send(Err(RemovalError::NotReady(reason())))),
         Request::Leave { reply, .. } => drop(reply.send(Err(LeaveError { addresses: owned, reason: reason() }))),
+        request @ Request::Pools { .. } => return Some(request),
         Request::Write { reply, .. } => drop(reply.send(Err(StoreError::Busy))),
         Request::Handover(handover) => drop(handover.lent.send(Err(LeaseError::Storage(reason())))),
         request @ (Request::Input(_) | Request::CatchUp { .. } | Request::Above(_)) => return Some(request),

@@ -6,6 +6,7 @@
 
 mod handover;
 mod liveness;
+mod pools;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -30,10 +31,12 @@ pub use handover::Lent;
 pub use liveness::LivenessMarker;
 #[doc(hidden)]
 pub use liveness::{sign_again, some_sign};
+use pools::LeasePools;
+pub(crate) use pools::{LocalPool, LocalPools, PoolTable};
 use worker::{Request, Worker};
 
-use crate::store::Store;
 pub use crate::store::StoreError;
+use crate::store::{Store, WriteResult};
 
 /// The queue's capacity. When it is full, inputs from gossip are retried and leases are refused.
 const MAX_QUEUED_REQUESTS: usize = 1024;
@@ -96,6 +99,7 @@ impl View {
 pub struct Allocator {
     requests: SyncSender<Request>,
     view: Arc<ArcSwap<View>>,
+    local_pools: Arc<ArcSwap<LocalPools>>,
     store: Store,
 }
 
@@ -103,7 +107,7 @@ impl Allocator {
     /// Starts the thread. The first input it sees is [`Input::Started`].
     ///
     /// # Errors
-    /// If the thread cannot be created.
+    /// If the thread cannot be created, or the pools of leases cannot be read.
     pub fn start(
         mut ipam: Ipam,
         state: NodeState,
@@ -122,15 +126,29 @@ impl Allocator {
             Ok(voters) => ipam.restore_voters(voters),
             Err(error) => tracing::error!(%error, "failed to read the IPAM voters; counting the block owners instead"),
         }
-        let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view));
+        // Without these rows, running pods would lose their isolation.
+        let pools = LeasePools::new(state.lease_pools().map_err(std::io::Error::other)?, ipam.leases_by_name());
+        let local_pools = Arc::new(ArcSwap::from_pointee(pools.snapshot(ipam.leases_by_name())));
+        let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view), (pools, Arc::clone(&local_pools)));
         std::thread::Builder::new().name("allocator".into()).spawn(move || worker.run(&receiver))?;
-        Ok(Self { requests, view, store })
+        Ok(Self { requests, view, local_pools, store })
     }
 
     /// The current snapshot.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
+    }
+
+    /// The isolated pools and their leases. A lease is included before it is returned or appears in [`Self::view`].
+    pub(crate) fn local_pools(&self) -> Arc<LocalPools> {
+        self.local_pools.load_full()
+    }
+
+    /// Replaces the pools for later requests, and stores their `catalog`. Returns `None` if the queue is full.
+    pub(crate) fn set_pools(&self, table: PoolTable, catalog: Option<Vec<u8>>) -> Option<WriteResult> {
+        let (reply, result) = oneshot::channel();
+        self.requests.try_send(Request::Pools { table, catalog, reply }).ok().map(|()| result)
     }
 
     /// Queues an input. Returns false if the queue is full.

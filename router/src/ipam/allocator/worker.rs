@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handover::{Handover, Outcome, reject_waiting};
 use super::liveness::{LivenessMarker, RENEW_INTERVAL};
+use super::pools::{LeasePools, LocalPools, PoolTable};
 use super::{AddressEvent, StoreError, View};
 use crate::store::{Update, WriteReply};
 
@@ -40,6 +41,7 @@ pub(super) enum Request {
     Above(Incarnation),
     Write { update: Update, reply: WriteReply },
     Handover(Handover),
+    Pools { table: PoolTable, catalog: Option<Vec<u8>>, reply: WriteReply },
 }
 
 /// The caller that waits for a token.
@@ -56,6 +58,8 @@ pub(super) struct Worker {
     liveness: LivenessMarker,
     events: mpsc::UnboundedSender<AddressEvent>,
     view: Arc<ArcSwap<View>>,
+    pools: LeasePools,
+    local_pools: Arc<ArcSwap<LocalPools>>,
     replies: BTreeMap<u64, Reply>,
     next_token: u64,
     /// Why the latest write failed, if it did.
@@ -85,6 +89,7 @@ impl Worker {
         liveness: LivenessMarker,
         events: mpsc::UnboundedSender<AddressEvent>,
         view: Arc<ArcSwap<View>>,
+        (pools, local_pools): (LeasePools, Arc<ArcSwap<LocalPools>>),
     ) -> Self {
         Self {
             ipam,
@@ -92,6 +97,8 @@ impl Worker {
             liveness,
             events,
             view,
+            pools,
+            local_pools,
             replies: BTreeMap::new(),
             next_token: 0,
             write_error: None,
@@ -200,6 +207,15 @@ impl Worker {
                 let token = self.token(Reply::Leave(reply));
                 self.decide(Input::Leave { token, deadline });
             }
+            Request::Pools { table, catalog, reply } => {
+                self.set_pools(table);
+                let saved = catalog.map_or(Ok(()), |catalog| self.record(|state| state.set_pools(&catalog)));
+                if let Err(error) = &saved {
+                    tracing::warn!(%error, "failed to save the pools; peers will resend them after a restart");
+                }
+                // The caller may be gone.
+                let _ = reply.send(saved.map_err(StoreError::from));
+            }
             // Handled in `run`.
             Request::Handover(_) => {}
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
@@ -211,11 +227,28 @@ impl Worker {
         }
     }
 
+    fn set_pools(&mut self, table: PoolTable) {
+        self.ipam.keep_apart(table.pools);
+        self.pools.set_active(table.isolated);
+        self.publish_pools();
+        self.send_event(AddressEvent::ViewChanged { leases: Vec::new() });
+        // A new pool may have taken the last free addresses.
+        self.decide(Input::Tick);
+    }
+
+    fn publish_pools(&self) {
+        self.local_pools.store(Arc::new(self.pools.snapshot(self.ipam.leases_by_name())));
+    }
+
     /// Commits the newer state that peers held for this node. Leasing then needs a new incarnation.
     fn catch_up(&mut self, incarnation: Incarnation, former: Input) {
         let decision = self.ipam.decide(Instant::now(), &mut crate::random::fill, former);
-        match self.record(|state| state.catch_up(incarnation, &decision.changes)) {
+        let rows = self.pools.rows_for(&decision.changes, self.ipam.leases_by_name());
+        // The rows go first, because a row without its lease is ignored.
+        let stored = if rows.is_empty() { Ok(()) } else { self.record(|state| state.commit_with_pools(&[], &rows)) };
+        match stored.and_then(|()| self.record(|state| state.catch_up(incarnation, &decision.changes))) {
             Ok(()) => {
+                self.pools.apply(rows);
                 self.follow(decision, Ok(()));
                 self.send_event(AddressEvent::CaughtUp(incarnation));
             }
@@ -261,10 +294,14 @@ impl Worker {
     }
 
     fn commit(&mut self, decision: Decision) {
+        let rows = self.pools.rows_for(&decision.changes, self.ipam.leases_by_name());
         let committed = match decision.changes.as_slice() {
             [] => Ok(()),
-            changes => self.record(|state| state.commit(changes)),
+            changes => self.record(|state| state.commit_with_pools(changes, &rows)),
         };
+        if committed.is_ok() {
+            self.pools.apply(rows);
+        }
         self.follow(decision, committed);
     }
 
@@ -275,6 +312,9 @@ impl Worker {
             Ok(()) => {
                 self.ipam.apply(&decision.changes);
                 leases.extend(decision.changes.iter().filter_map(changed_lease));
+                if !leases.is_empty() {
+                    self.publish_pools();
+                }
                 decision.effects
             }
             Err(error) => {

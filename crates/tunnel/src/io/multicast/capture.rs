@@ -140,7 +140,7 @@ impl Capture<'_> {
         if !self.budget(run.link).copies.admits(bytes * copies, now) {
             return self.shared.drops.add(Drop::GroupLimit, count);
         }
-        send_to_peers((self.shared, table), &mut self.encryptor, (&flow, listeners), &mut run.reads);
+        send_to_peers((self.shared, table), &mut self.encryptor, (run.link, &flow, listeners), &mut run.reads);
         if listeners.links.keys().any(|link| *link != run.link) {
             self.deliver(groups, run);
         }

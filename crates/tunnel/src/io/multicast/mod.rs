@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use meshwork_sys::multicast::may_exceed_mtu;
 use meshwork_sys::tun::{GsoKind, VNET_HEADER_LEN, VnetHeader};
 
@@ -23,7 +24,7 @@ use crate::io::multicast::fanout::{FanoutSender, fanout_path};
 use crate::io::shared::Shared;
 use crate::multicast::flow::{PacketClass, is_later_fragment};
 use crate::multicast::senders::Senders;
-use crate::multicast::{Flow, HOST, Listeners, MulticastConfig, MulticastTable, PolicyQuery};
+use crate::multicast::{Flow, HOST, Listeners, MulticastConfig, MulticastIsolation, MulticastTable, PolicyQuery};
 use crate::packet::ends;
 use crate::packet::ip_fragment::ip_fragments;
 use crate::packet::segment::{PADDED_TO, leaves_checksum};
@@ -41,6 +42,7 @@ const FRAGMENT_SIZES: [usize; 2] = [1280, 576];
 pub(crate) struct MulticastForwarder {
     pub(crate) config: MulticastConfig,
     pub(crate) senders: Senders,
+    pub(crate) isolation: ArcSwap<MulticastIsolation>,
     /// The links being captured.
     links: Mutex<Vec<u32>>,
     /// Limits multicast delivery to half of a worker's time, so that it cannot starve unicast.
@@ -56,6 +58,7 @@ impl MulticastForwarder {
         Self {
             config,
             senders: Senders::default(),
+            isolation: ArcSwap::default(),
             links: Mutex::default(),
             receiving: Policer::new(500_000_000),
             latest: AtomicU64::new(0),
@@ -94,7 +97,7 @@ impl MulticastForwarder {
         let Some(listeners) = groups.listeners.get(&flow.group) else { return };
         // Failures are counted as drops.
         let _ = shared.write_to_listeners(groups, Some(HOST), &[IoSlice::new(header), IoSlice::new(packet)]);
-        send_to_peers((shared, table), encryptor, (&flow, listeners), &mut [read]);
+        send_to_peers((shared, table), encryptor, (HOST, &flow, listeners), &mut [read]);
     }
 
     /// Sends a virtio-net header and the parts of a packet into a pod's link, as IP fragments if it is too large.
@@ -175,9 +178,9 @@ impl Shared {
         if PacketClass::of(packet) != PacketClass::Data {
             return Ok(());
         }
-        let later = is_later_fragment(packet);
+        let (later, isolation) = (is_later_fragment(packet), multicast.isolation.load());
         for (link, interest) in &listeners.links {
-            if Some(*link) == from || !interest.includes(flow.source) {
+            if Some(*link) == from || !interest.includes(flow.source) || !isolation.delivers(from, flow.source, *link) {
                 continue;
             }
             if !later && !multicast.allows(groups, PolicyQuery { link: *link, receives: true, flow }) {
@@ -210,12 +213,13 @@ impl Shared {
 pub(super) fn send_to_peers(
     (shared, table): (&Shared, &Table),
     encryptor: &mut Encryptor<'_>,
-    (flow, listeners): (&Flow, &Listeners),
+    (link, flow, listeners): (u32, &Flow, &Listeners),
     reads: &mut [&mut [u8]],
 ) {
     // Grouped by relay and source address, because a relay accepts a label from only one address.
     let mut relayed: BTreeMap<(SocketAddr, Option<IpAddr>), Vec<Arc<Path>>> = BTreeMap::new();
-    for (peer, interest) in &listeners.peers {
+    let Some(isolation) = shared.multicast.as_ref().map(|multicast| multicast.isolation.load()) else { return };
+    for (peer, interest) in listeners.peers.iter().filter(|(peer, _)| isolation.sends(link, flow.source, **peer)) {
         let Some(peer) = table.routes.peer(*peer).filter(|_| interest.includes(flow.source)) else { continue };
         match fanout_path(table, peer) {
             Some(path) => relayed.entry((path.endpoint.address, path.endpoint.source)).or_default().push(path),
