@@ -497,10 +497,8 @@ impl Node {
     fn update_pools(&mut self, now: Instant) {
         self.pools.update(now, &mut self.mesh.writer());
         self.pools.flush(|table, catalog| self.io.allocator.set_pools(table, Some(catalog)).is_some());
-        // The view is read last, so that it has every lease that the pools name.
         self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
-        let is_complete = self.pools.has_isolation() && self.has_heard_of_others();
-        if let Some(isolation) = self.pools.poll_isolation(&self.io.allocator.view(), is_complete) {
+        if let Some(isolation) = self.pools.poll_isolation(now, &self.mesh, &self.io.allocator.view()) {
             self.io.kernel.set_isolation(isolation);
         }
     }

@@ -15,7 +15,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_api::model::{self, API_VERSION, PoolRemoval, PoolRequest, PoolSource, PoolState};
@@ -34,7 +34,10 @@ use crate::datapath::kernel::isolation::{IsolatedPool, Isolation};
 use crate::datapath::pods::host_interface;
 use crate::ipam::allocator::{LocalPool, LocalPools, PoolTable, View};
 use crate::ipam::holders::{Holder, NODE_HOLDER, holders};
-use crate::membership::{Mesh, OwnedStore, StoreWriter};
+use crate::membership::{INITIAL_SYNC_TIMEOUT, Mesh, OwnedStore, StoreWriter};
+
+/// How long a restarted daemon keeps the members that its predecessor installed, if it cannot synchronise.
+const MAX_SYNC_TIME: Duration = Duration::from_secs(30);
 
 /// The gossip store of each node's copy of the catalog. Older releases relay it unread.
 pub(crate) struct PoolDefinitions;
@@ -90,6 +93,8 @@ pub(crate) struct Pools {
     /// Whether the gossip quota had no room for an entry.
     is_unpublished: bool,
     isolation: Isolation,
+    started: Instant,
+    /// Whether this process has learned the members on all reachable peers.
     has_synced: bool,
     /// The pool of each member link, by interface index and name.
     multicast_links: BTreeMap<u32, (String, u64)>,
@@ -116,6 +121,7 @@ impl Pools {
             published_members: BTreeMap::new(),
             is_unpublished: false,
             isolation: Isolation::default(),
+            started: now,
             has_synced: false,
             multicast_links: BTreeMap::new(),
             is_multicast_outdated: false,
@@ -132,7 +138,7 @@ impl Pools {
     }
 
     /// Whether any pool is isolated or has isolated pods on this node.
-    pub(crate) fn has_isolation(&self) -> bool {
+    fn has_isolation(&self) -> bool {
         !self.local.is_empty()
     }
 
@@ -242,8 +248,8 @@ impl Pools {
         self.is_unpublished = !has_members || !has_catalog;
     }
 
-    /// The firewall's desired state, if it changed. `is_complete` says that all reachable peers have been heard.
-    pub(crate) fn poll_isolation(&mut self, view: &View, is_complete: bool) -> Option<Isolation> {
+    /// The firewall's desired state, if it changed.
+    pub(crate) fn poll_isolation(&mut self, now: Instant, mesh: &Mesh, view: &View) -> Option<Isolation> {
         self.is_multicast_outdated |= self.has_isolation() || !self.isolation.pools.is_empty();
         let pools = self.local.iter().filter(|pool| !pool.members.is_empty()).map(|pool| {
             let (mut links, mut unlinked) = (BTreeSet::new(), BTreeSet::new());
@@ -254,11 +260,12 @@ impl Pools {
                 }
             }
             let id = definition_of(pool).id().into();
-            (id, IsolatedPool { name: pool.name.clone(), links, unlinked, members: self.members(view, pool) })
+            (id, IsolatedPool { name: pool.name.clone(), links, unlinked, members: self.members(mesh, view, pool) })
         });
         let pools: BTreeMap<_, _> = pools.collect();
-        // A peer that joins later must not make the view incomplete again.
-        self.has_synced |= is_complete;
+        let uptime = now.saturating_duration_since(self.started);
+        self.has_synced =
+            self.has_synced || uptime >= MAX_SYNC_TIME || uptime >= INITIAL_SYNC_TIMEOUT && mesh.is_synced();
         let isolation = Isolation { is_complete: self.has_synced && !pools.is_empty(), pools };
         (isolation != self.isolation).then(|| {
             self.isolation.clone_from(&isolation);
@@ -272,11 +279,12 @@ impl Pools {
         self.is_unsaved || !self.isolation.pools.is_empty() && !self.isolation.is_complete
     }
 
-    fn members(&self, view: &View, pool: &LocalPool) -> Vec<IpNet> {
+    fn members(&self, mesh: &Mesh, view: &View, pool: &LocalPool) -> Vec<IpNet> {
         let id = definition_of(pool).id();
         let remote = self.remote.iter().filter_map(|(peer, all)| Some(all.get(&id)?.prefixes(view, *peer, pool.cidr)));
         let local = pool.members.values().flatten().map(|address| IpNet::from(*address));
-        IpNet::aggregate(&remote.flatten().chain(local).collect())
+        let own = Members::of(pool).prefixes(view, mesh.me(), pool.cidr);
+        IpNet::aggregate(&remote.flatten().chain(own).chain(local).collect())
     }
 
     /// The multicast forwarder's isolation, if it may have changed. `links` lists the pod links by interface index.

@@ -63,6 +63,7 @@ targets!(
     credentials,
     admission,
     control,
+    pools,
     tcp_fallback,
     datagrams,
     packets,

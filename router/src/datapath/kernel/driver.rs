@@ -224,7 +224,7 @@ impl KernelDriver {
         self.request(Request::SubnetTraffic(traffic));
     }
 
-    /// Sets the isolated pools. They take effect with the next desired state at the latest.
+    /// Sets the isolated pools. They take effect with the next desired state.
     pub(crate) fn set_isolation(&self, isolation: Isolation) {
         self.request(Request::Isolation(isolation));
     }

@@ -62,6 +62,7 @@ impl Filters {
     }
 
     pub(super) fn set_isolation(&mut self, isolation: Isolation) {
+        self.interlock.set_isolating(!isolation.pools.is_empty());
         self.isolation = isolation;
     }
 
@@ -101,14 +102,28 @@ impl Filters {
         isolation::append(&mut script, overlay, &self.isolation);
         let outdated = script != self.installed;
         if outdated {
-            self.apply(&format!("{script}{}", isolation::removal(&self.installed_pools, &self.isolation)))?;
-            self.installed_pools = self.isolation.pools.keys().copied().collect();
+            self.apply(&script)?;
+            self.installed_pools.extend(self.isolation.pools.keys());
             self.installed = script;
         }
+        self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
         self.host_firewall.update(overlay, self.tcp_listener);
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
+    }
+
+    /// These objects concern only pods that are gone, so a failure only postpones their removal to the next pass.
+    fn remove_unused_pools(&mut self) {
+        let script = isolation::removal(&self.installed_pools, &self.isolation);
+        if script.is_empty() {
+            return;
+        }
+        let unhooked = isolation::unhook(&self.isolation).map_or(Ok(()), |unhook| self.apply(&unhook));
+        match unhooked.and_then(|()| self.apply(&script)) {
+            Ok(()) => self.installed_pools = self.isolation.pools.keys().copied().collect(),
+            Err(error) => tracing::debug!(%error, "failed to delete the rules of an unused pool; retrying"),
+        }
     }
 
     /// Changes one of our tables, and records the transaction as ours.

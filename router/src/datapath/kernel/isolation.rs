@@ -124,16 +124,18 @@ fn set_name(kind: &str, family: u8, id: u64) -> String {
     format!("{kind}{family}_{id:016x}")
 }
 
-/// The commands that follow [`append`] to delete the objects of pools that are no longer wanted. Each object is added first, so
-/// that its absence is no error.
+/// Deletes the base chain if no pool needs it.
+pub(super) fn unhook(isolation: &Isolation) -> Option<String> {
+    isolation.pools.is_empty().then(|| format!("add chain {TABLE} {DISPATCH}\ndelete chain {TABLE} {DISPATCH}\n"))
+}
+
+/// Deletes the objects of pools that are no longer wanted. It needs a transaction of its own after [`append`] and [`unhook`], because older kernels
+/// count a chain as used until the verdict map that named it is destroyed. Each object is added first, so that its absence is no error.
 pub(super) fn removal(installed: &BTreeSet<u64>, isolation: &Isolation) -> String {
     let mut script = String::new();
     let mut delete = |kind: &str, name: &str, body: &str| {
         line(&mut script, &format!("add {kind} {TABLE} {name} {body}\ndelete {kind} {TABLE} {name}"));
     };
-    if isolation.pools.is_empty() && !installed.is_empty() {
-        delete("chain", DISPATCH, "");
-    }
     for id in installed.iter().filter(|id| !isolation.pools.contains_key(id)) {
         for chain in [EGRESS, INGRESS] {
             delete("chain", &format!("{chain}{id:016x}"), "");
@@ -141,6 +143,9 @@ pub(super) fn removal(installed: &BTreeSet<u64>, isolation: &Isolation) -> Strin
         for (kind, family) in [(KEPT, 4), (KEPT, 6), (ADDED, 4), (ADDED, 6)] {
             delete("set", &set_name(kind, family, *id), &format!("{{ type ipv{family}_addr; flags interval; }}"));
         }
+    }
+    if isolation.pools.is_empty() && !installed.is_empty() {
+        delete("counter", COUNTER, "");
     }
     script
 }

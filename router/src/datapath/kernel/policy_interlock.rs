@@ -1,4 +1,4 @@
-//! Keeps network policy closed across `nft flush ruleset`, which every restart of nftables.service runs.
+//! Keeps network policy and isolated pools closed across `nft flush ruleset`, which every restart of nftables.service runs.
 //!
 //! A table that the flush cannot remove ([`Interlock`]) drops new pod connections unless an `attest_*` chain in
 //! `inet meshwork` has marked them. A flush removes that chain, and it returns only after the guard rules and a policy
@@ -22,8 +22,10 @@ const PRIORITY: i32 = 1001;
 #[derive(Default)]
 pub(super) struct PolicyInterlock {
     wanted: bool,
-    /// The value of `wanted` that the kernel reflects, if that is known.
-    installed: Option<bool>,
+    /// Whether isolated pods run here. Their rules are in `inet meshwork`, so they need no policy table.
+    is_isolating: bool,
+    /// The values of both that the kernel reflects, if they are known.
+    installed: Option<(bool, bool)>,
     table: Option<Interlock>,
 }
 
@@ -33,6 +35,10 @@ impl PolicyInterlock {
         std::mem::replace(&mut self.wanted, wanted) != wanted
     }
 
+    pub(super) fn set_isolating(&mut self, is_isolating: bool) {
+        self.is_isolating = is_isolating;
+    }
+
     /// Another program changed `inet meshwork`.
     pub(super) fn invalidate(&mut self) {
         self.installed = None;
@@ -40,11 +46,11 @@ impl PolicyInterlock {
 
     /// Must follow the installation of the guard rules. `apply` runs a script that changes `inet meshwork`.
     pub(super) fn reconcile(&mut self, has_pods: bool, apply: impl FnOnce(&str) -> Result<()>) -> Result<()> {
-        if self.installed == Some(self.wanted) {
+        if self.installed == Some((self.wanted, self.is_isolating)) {
             return Ok(());
         }
-        if self.wanted {
-            if has_pods {
+        if self.wanted || self.is_isolating {
+            if self.wanted && has_pods {
                 ensure_policy_table()?;
             }
             // The script does not create the table, so it fails if another flush has undone the steps before it.
@@ -52,13 +58,13 @@ impl PolicyInterlock {
             if self.table.is_none() {
                 self.table = install();
             }
-        } else {
-            if self.table.take().is_some() {
-                apply(&Interlock::retract_script(TABLE))?;
-            }
+        } else if self.table.take().is_some() {
+            apply(&Interlock::retract_script(TABLE))?;
+        }
+        if !self.wanted {
             remove_placeholder()?;
         }
-        self.installed = Some(self.wanted);
+        self.installed = Some((self.wanted, self.is_isolating));
         Ok(())
     }
 }
@@ -67,7 +73,7 @@ fn install() -> Option<Interlock> {
     let unsupported = |error: &meshwork_sys::Error| {
         tracing::warn!(
             %error,
-            "cannot protect network policy from `nft flush ruleset`: it is not enforced between a flush and the \
+            "cannot protect network policy and isolated pools from `nft flush ruleset`: they are not enforced between a flush and the \
              repair; use Linux 5.12 or later"
         );
     };

@@ -18,6 +18,7 @@ use super::change_log::ChangeLog;
 use super::desired::{Overlay, Routing};
 use super::driver::{EventQueue, KernelError, KernelEvent, KernelHealth, Request};
 use super::filters::Filters;
+use super::isolation::Isolation;
 use super::policy_routing::PolicyRouting;
 use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
@@ -63,6 +64,8 @@ pub(super) struct Worker {
     desired: Option<Arc<Overlay>>,
     filters: Filters,
     policy_routing: PolicyRouting,
+    /// Waits for the next desired state, so that a resync does not take it for a repair.
+    staged_isolation: Option<Isolation>,
     /// The installed NAT rules for Services, if known.
     nat_table: Option<NatTable>,
     /// Interfaces whose settings may have been changed.
@@ -102,6 +105,7 @@ impl Worker {
             desired,
             filters,
             policy_routing: PolicyRouting::new(),
+            staged_isolation: None,
             nat_table: None,
             settings: BTreeSet::new(),
             devices,
@@ -189,7 +193,7 @@ impl Worker {
                 }
                 Request::NodeTraffic(traffic) => self.policy_routing.stage_nodes(traffic),
                 Request::SubnetTraffic(traffic) => self.policy_routing.stage_subnets(traffic),
-                Request::Isolation(isolation) => self.filters.set_isolation(isolation),
+                Request::Isolation(isolation) => self.staged_isolation = Some(isolation),
                 Request::TcpListener(address) => self.filters.set_tcp_listener(address),
                 Request::Changed(_) | Request::ProtectPolicy(_) => {}
                 Request::Stop => return ControlFlow::Break(()),
@@ -243,6 +247,9 @@ impl Worker {
         let started = Instant::now();
         (self.desired, self.deferred) = (Some(desired), None);
         self.policy_routing.commit();
+        if let Some(isolation) = self.staged_isolation.take() {
+            self.filters.set_isolation(isolation);
+        }
         let outcome = self.apply_current();
         self.throttle.charge(started, Instant::now());
         outcome

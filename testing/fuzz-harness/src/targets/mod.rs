@@ -58,6 +58,12 @@ pub const TARGETS: &[Target] = &[
         bound: bound(64, FRAME, 1100, 4),
     },
     Target { name: "control", run: links::control, seeds: links::control_seeds, bound: bound(64, FRAME, 1400, 2) },
+    Target {
+        name: "pools",
+        run: meshwork_router::parse_pool_input,
+        seeds: meshwork_router::pool_input_seeds,
+        bound: bound(256, FRAME, 4000, 4),
+    },
     Target { name: "tcp_fallback", run: tcp_fallback::run, seeds: tcp_fallback::seeds, bound: bound(64, 64, 9000, 1) },
     Target {
         name: "datagrams",

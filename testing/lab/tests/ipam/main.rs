@@ -10,6 +10,7 @@ mod addresses;
 mod families;
 mod kills;
 mod ownership;
+mod pools;
 mod rolled_back;
 mod sandboxes;
 mod seeding;

@@ -13,6 +13,7 @@ use meshwork_lab::{Binaries, Builder, Host, Lab, Pod, Progress, eventually, figu
 use tempfile::TempDir;
 
 use super::DEADLINE;
+use crate::support::wait_until;
 
 /// Datagrams per second in each direction.
 const RATE: u64 = 2_000;
@@ -121,6 +122,34 @@ fn a_connectivity_test_only_pings_nodes_with_a_released_daemon_or_controller() {
     let mut line = lab.host(2).meshctl_line(&["connectivity", "test"]);
     line.push("--sample=1".into());
     assert!(lab.host(2).exec(line).unwrap_err().to_string().contains("this node's meshd is too old"));
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn a_pool_is_isolated_from_the_pods_of_a_released_node() {
+    let lab = Lab::build("oldpools").unwrap().hosts(3).daemon(1, &released("meshd")).up().unwrap();
+    let [old, two, three] = [1, 2, 3].map(|number| lab.host(number));
+    let (ordinary, control) = (old.pod("ordinary").unwrap(), two.pod("control").unwrap());
+    two.meshctl(&["pool", "create", "db", "10.40.0.0/20", "--isolated"]).unwrap();
+    let attach = |host: &Host, name: &str, flags: &[&str]| {
+        let path = host.sandbox(name).netns;
+        let namespace = path.file_name().unwrap().to_str().unwrap();
+        assert!(std::process::Command::new("ip").args(["netns", "add", namespace]).status().unwrap().success());
+        let printed = host.meshctl(&[&["attach", namespace], flags].concat()).unwrap();
+        let addresses: Vec<std::net::IpAddr> = printed.split_whitespace().map(|word| word.parse().unwrap()).collect();
+        (host.pod_namespace(name).unwrap(), addresses)
+    };
+    let replies = |from: &meshwork_lab::Namespace, to: &[std::net::IpAddr]| {
+        to.iter().map(|to| meshwork_lab::Ping::to(*to).run(from).unwrap().received).sum::<u32>()
+    };
+    let [(member, addresses), (other, _)] = [two, three].map(|host| attach(host, "member", &["--pool", "db"]));
+    // The released node does not know the pool, so it leases the pool's addresses to ordinary pods.
+    let (inside, inside_addresses) = attach(old, "inside", &["--ip", "10.40.15.1"]);
+    wait_until("replies within the pool", || replies(&other, &addresses) == 2);
+    for (pod, own) in [(ordinary.namespace(), ordinary.addresses()), (&inside, &inside_addresses[..])] {
+        wait_until("replies between ordinary pods", || replies(pod, control.addresses()) == 2);
+        assert_eq!((replies(pod, &addresses), replies(&member, own)), (0, 0), "{own:?}");
+    }
 }
 
 #[test]
