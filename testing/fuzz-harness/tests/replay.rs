@@ -64,6 +64,7 @@ targets!(
     admission,
     control,
     subnet_routes,
+    pools,
     tcp_fallback,
     datagrams,
     packets,

@@ -1,6 +1,6 @@
 //! The packet filtering state of the kernel thread: which guard rules are installed, and what depends on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,6 +9,7 @@ use meshwork_sys::{Result, nft};
 
 use super::desired::Overlay;
 use super::host_firewall::HostFirewall;
+use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
@@ -22,6 +23,9 @@ pub(super) struct Filters {
     installed: String,
     transactions: Transactions,
     perimeter: Perimeter,
+    isolation: Isolation,
+    /// The isolated pools that have objects in the kernel.
+    installed_pools: BTreeSet<u64>,
     interlock: PolicyInterlock,
     host_firewall: HostFirewall,
     tcp_listener: Option<SocketAddr>,
@@ -34,6 +38,8 @@ impl Filters {
             installed: String::new(),
             transactions: Transactions::default(),
             perimeter,
+            isolation: Isolation::default(),
+            installed_pools: isolation::installed()?,
             interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
             tcp_listener: None,
@@ -46,12 +52,18 @@ impl Filters {
     }
 
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
-        let read = COUNTERS.into_iter().filter_map(|name| Some((name, *counters.get(name)?)));
+        let read =
+            COUNTERS.into_iter().chain([isolation::COUNTER]).filter_map(|name| Some((name, *counters.get(name)?)));
         self.drops.lock().unwrap_or_else(PoisonError::into_inner).extend(read);
     }
 
     pub(super) fn set_tcp_listener(&mut self, address: Option<SocketAddr>) {
         self.tcp_listener = address;
+    }
+
+    pub(super) fn set_isolation(&mut self, isolation: Isolation) {
+        self.interlock.set_isolating(!isolation.pools.is_empty());
+        self.isolation = isolation;
     }
 
     /// Returns whether the setting changed.
@@ -87,15 +99,31 @@ impl Filters {
         if let Some(subnets) = routing.subnets() {
             subnet_traffic::firewall::append(&mut script, overlay, subnets, routing.nodes().is_some());
         }
+        isolation::append(&mut script, overlay, &self.isolation);
         let outdated = script != self.installed;
         if outdated {
             self.apply(&script)?;
+            self.installed_pools.extend(self.isolation.pools.keys());
             self.installed = script;
         }
+        self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
         self.host_firewall.update(overlay, self.tcp_listener);
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
+    }
+
+    /// These objects concern only pods that are gone, so a failure only postpones their removal to the next pass.
+    fn remove_unused_pools(&mut self) {
+        let script = isolation::removal(&self.installed_pools, &self.isolation);
+        if script.is_empty() {
+            return;
+        }
+        let unhooked = isolation::unhook(&self.isolation).map_or(Ok(()), |unhook| self.apply(&unhook));
+        match unhooked.and_then(|()| self.apply(&script)) {
+            Ok(()) => self.installed_pools = self.isolation.pools.keys().copied().collect(),
+            Err(error) => tracing::debug!(%error, "failed to delete the rules of an unused pool; retrying"),
+        }
     }
 
     /// Changes one of our tables, and records the transaction as ours.

@@ -65,6 +65,12 @@ pub const TARGETS: &[Target] = &[
         seeds: subnet_routes::seeds,
         bound: bound(256, 2000, 1400, 40),
     },
+    Target {
+        name: "pools",
+        run: meshwork_router::parse_pool_input,
+        seeds: meshwork_router::pool_input_seeds,
+        bound: bound(256, FRAME, 4000, 4),
+    },
     Target { name: "tcp_fallback", run: tcp_fallback::run, seeds: tcp_fallback::seeds, bound: bound(64, 64, 9000, 1) },
     Target {
         name: "datagrams",
