@@ -75,10 +75,15 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
         network: Some(config.name.clone()),
         masquerade: config.masquerade(),
     };
+    let floating = pod_options::floating(config)?;
     if config.mode == Mode::Addresses {
+        if !floating.is_empty() {
+            let details = "floating addresses need a link that Meshwork creates; do not use mesh-cni as an IPAM plugin";
+            return Err(CniError::new(Code::UnsupportedField, "unsupported field floating", details));
+        }
         return add_address(&request, config);
     }
-    let attachment = meshwork_attach::attach(&client(config), &request)?;
+    let attachment = meshwork_attach::attach_with_floating(&client(config), &request, &floating)?;
     for remark in &attachment.remarks {
         eprintln!("mesh-cni: {remark}");
     }

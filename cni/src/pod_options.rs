@@ -34,6 +34,8 @@ struct Section {
     pool: Option<String>,
     #[serde(default)]
     claim: Option<bool>,
+    #[serde(default)]
+    floating: Option<Vec<String>>,
 }
 
 /// `runtimeConfig`: values for the capabilities that the configuration enables.
@@ -107,6 +109,16 @@ pub(crate) fn address(config: &Config, attachment: &Attachment) -> Result<Option
         }
         (address, _) => Ok(address),
     }
+}
+
+/// The floating addresses that the pod declares in either section.
+pub(crate) fn floating(config: &Config) -> Result<Vec<IpAddr>, CniError> {
+    let supplied = config.arguments.sections().filter_map(|section| section.floating.as_ref()).flatten();
+    let invalid = |text: &str| {
+        let details = format!("{text:?} in floating is not an IP address");
+        CniError::new(Code::InvalidConfig, "invalid network configuration", details)
+    };
+    supplied.map(|text| parse(text).ok_or_else(|| invalid(text))).collect()
 }
 
 /// The pool requested for the pod, or else the network's default.

@@ -43,6 +43,8 @@ pub(crate) struct Peers {
     /// The keys of `removals`.
     removed: BTreeSet<PeerId>,
     voter_table: VoterTable,
+    /// The members whose release accepts ring entries below the ordinary minimum size.
+    accept_small_blocks: BTreeSet<PeerId>,
 }
 
 impl Peers {
@@ -60,6 +62,7 @@ impl Peers {
             removals: BTreeMap::new(),
             removed: BTreeSet::new(),
             voter_table: VoterTable::default(),
+            accept_small_blocks: BTreeSet::new(),
         }
     }
 
@@ -105,6 +108,14 @@ impl Peers {
     /// Notes a message from a peer. Returns whether it is a member's first since it became reachable.
     pub(crate) fn mark_responsive(&mut self, peer: PeerId) -> bool {
         self.members.contains_key(&peer) && self.responsive.insert(peer)
+    }
+
+    pub(crate) fn set_accept_small_blocks(&mut self, peers: BTreeSet<PeerId>) {
+        self.accept_small_blocks = peers;
+    }
+
+    pub(crate) fn accepts_small_blocks(&self, peer: PeerId) -> bool {
+        self.accept_small_blocks.contains(&peer)
     }
 
     pub(crate) fn mark_seen(&mut self, peer: PeerId, now: Instant) {

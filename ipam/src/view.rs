@@ -64,6 +64,12 @@ impl View<'_> {
         self.peers.range_of(peer).is_some_and(|range| range != self.config.range4)
     }
 
+    /// Whether blocks below the ordinary minimum size may move. An older release would ignore their entries.
+    pub(crate) fn allows_small_blocks(&self) -> bool {
+        let is_exempt = |peer: PeerId| peer == self.me || self.has_other_range(peer) || self.peers.is_gone(peer);
+        self.peers.members().keys().all(|peer| self.peers.accepts_small_blocks(*peer) || is_exempt(*peer))
+    }
+
     /// Whether gossip shows that a peer has drained and owns nothing.
     pub(crate) fn has_drained(&self, peer: PeerId) -> bool {
         self.peers.get(peer).is_some_and(|member| member.deed.leaves) && !self.ring.is_owner(peer)

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use meshwork_api::client::Client;
 use meshwork_api::model::{Lease, Leases, PodIdentity};
-use meshwork_attach::{AttachError, AttachRequest, DetachRequest, SANDBOX_PREFIX, attach, detach, sandbox_of};
+use meshwork_attach::{
+    AttachError, AttachRequest, DetachRequest, SANDBOX_PREFIX, attach_with_floating, detach, sandbox_of,
+};
 use serde::Serialize;
 
 use crate::cli::AttachArgs;
@@ -64,13 +66,14 @@ pub(crate) fn attach_namespace(client: &Client, arguments: &AttachArgs) -> anyho
         netns,
         mtu: None,
         address: arguments.ip,
-        claim: arguments.claim,
+        claim: arguments.claim || arguments.ip.is_some(),
         pool: arguments.pool.clone(),
         routes: Vec::new(),
         network: None,
         masquerade: true,
     };
-    let attachment = attach(client, &request).context("cannot attach the namespace")?;
+    let attachment =
+        attach_with_floating(client, &request, &arguments.floating).context("cannot attach the namespace")?;
     for remark in &attachment.remarks {
         eprintln!("meshctl: {remark}");
     }

@@ -1,6 +1,7 @@
 //! Core request and response types. Scripts depend on them, so fields are never renamed.
 
 mod clusters;
+mod floating;
 mod links;
 mod multicast;
 mod paths;
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub use clusters::{Cluster, ClusterMember, ClusterName, ClusterSecret, ClusterState, Clusters, RevokedCluster};
+pub use floating::{FloatingAddress, FloatingAddresses, FloatingLeaseRequest, FloatingPod, MAX_FLOATING_PER_POD};
 use ipnet::{IpNet, Ipv4Net};
 pub use links::{MeshLink, MeshLinks};
 use meshwork_wire::PeerId;
@@ -482,8 +484,8 @@ pub struct LeaseRequest {
     /// Requested IPv4 address.
     #[serde(default)]
     pub address: Option<IpAddr>,
-    /// Whether the sandbox already uses the requested address, because its lease was lost or it moved from another
-    /// node. The owner transfers the address if it is free.
+    /// Whether to take the requested address from whichever node owns it, or from the sandbox's link if its lease was
+    /// lost. Without it, the address must be in this node's blocks.
     #[serde(default)]
     pub claim: bool,
     /// Pool to allocate the IPv4 address from. By default it is outside all pools.

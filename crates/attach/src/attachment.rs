@@ -91,17 +91,30 @@ pub(crate) type StepHook<'a> = &'a mut dyn FnMut(Step) -> Result<(), AttachError
 /// # Errors
 /// The first failure. A new link and lease are rolled back, or [`AttachError::Undone`] lists what remains.
 pub fn attach(client: &Client, request: &AttachRequest) -> Result<Attachment, AttachError> {
-    attach_with_hook(client, request, &mut |_| Ok(()))
+    attach_with_floating(client, request, &[])
+}
+
+/// Like [`attach`], and declares the floating addresses that the pod may take.
+///
+/// # Errors
+/// As for [`attach`].
+pub fn attach_with_floating(
+    client: &Client,
+    request: &AttachRequest,
+    floating: &[IpAddr],
+) -> Result<Attachment, AttachError> {
+    attach_with_hook(client, request, floating, &mut |_| Ok(()))
 }
 
 pub(crate) fn attach_with_hook(
     client: &Client,
     request: &AttachRequest,
+    floating: &[IpAddr],
     before_step: StepHook<'_>,
 ) -> Result<Attachment, AttachError> {
     let netns = sandbox::open_pod(&request.netns)?;
     before_step(Step::Lease)?;
-    let lease: Lease = client.post("/v1/pods", &lease_request(request, false))?;
+    let lease = client.lease_with_floating(lease_request(request, false), floating)?;
     let mut pending = PendingAttachment { client, netns, lease, created: false };
     pending.make(request, before_step).map_err(|cause| pending.roll_back(cause))
 }

@@ -17,7 +17,7 @@ mod pod;
 mod sandbox;
 
 pub use address::{LeasedAddress, check_address, lease_address};
-pub use attachment::{AttachRequest, Attachment, attach};
+pub use attachment::{AttachRequest, Attachment, attach, attach_with_floating};
 pub use check::{Expected, check};
 pub use detach::{DetachRequest, collect_garbage, detach};
 pub use error::AttachError;

@@ -111,7 +111,7 @@ fn a_failure_at_any_step_leaves_nothing_behind() {
     for step in steps {
         let (client, request) = (client(&scene), request(&scene));
         let mut stop = |now| if now == step { Err(AttachError::Wrong(format!("stopped at {now:?}"))) } else { Ok(()) };
-        let result = scene.host.run(move || attach_with_hook(&client, &request, &mut stop)).unwrap();
+        let result = scene.host.run(move || attach_with_hook(&client, &request, &[], &mut stop)).unwrap();
         assert!(matches!(result, Err(AttachError::Wrong(_))), "{step:?}: {result:?}");
         scene.assert_nothing_left(&format!("{step:?}"));
     }
@@ -136,7 +136,7 @@ fn rollback_failures_follow_the_original_error() {
     *scene.daemon.refuse.lock().unwrap() = Some("/v1/pods/release");
     let (client, request) = (client(&scene), request(&scene));
     let mut stop = |step| if step == Step::Routes { Err(AttachError::Wrong("stopped".to_owned())) } else { Ok(()) };
-    let result = scene.host.run(move || attach_with_hook(&client, &request, &mut stop)).unwrap();
+    let result = scene.host.run(move || attach_with_hook(&client, &request, &[], &mut stop)).unwrap();
     let text = result.unwrap_err().to_string();
     assert!(text.contains("stopped") && text.contains("failed to clean up: the lease ("), "{text}");
     assert_eq!(Scene::links(&scene.host_name), Vec::<String>::new());

@@ -1,6 +1,7 @@
 //! Address selection under a request's constraints: a pool, a specific address, or a claim.
 //!
-//! A claimed address moves with the smallest possible block, and only if that whole block is free at its owner.
+//! A claimed address moves alone. While a member runs an older release, it moves with a block of the minimum size, and
+//! only if that whole block is free at its owner.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -35,7 +36,8 @@ pub(super) fn check_new(view: &View<'_>, requester: &Requester, request: &LeaseR
     match remote_owner(view, address) {
         Some(owner) if request.claim.is_none() => Err(LeaseError::OwnedElsewhere { address, owner }),
         Some(owner) if requester.is_denied(Some(address.into()), owner) => {
-            let part = prefix_at(address.into(), view.config.max_prefix_len()).trunc();
+            let length = if view.allows_small_blocks() { 32 } else { view.config.max_prefix_len() };
+            let part = prefix_at(address.into(), length).trunc();
             Err(LeaseError::HeldElsewhere { address, owner, part })
         }
         _ => Ok(()),

@@ -207,7 +207,7 @@ pub enum LeaseError {
         owner: PeerId,
     },
     /// The owner of a claimed address denied the transfer.
-    #[error("cannot move {address} here: peer {owner} uses an address in {part}, the smallest transferable block")]
+    #[error("cannot move {address} here: {}", held_elsewhere(*.owner, *.part))]
     HeldElsewhere {
         /// The claimed address.
         address: Ipv4Addr,
@@ -255,6 +255,16 @@ pub enum LeaseError {
     /// The sandbox was released while it waited.
     #[error("the sandbox was released while its lease request was pending")]
     Released,
+}
+
+fn held_elsewhere(owner: PeerId, block: Ipv4Net) -> String {
+    if block.prefix_len() == 32 {
+        return format!("it is in use on peer {owner}; release it there or request another address");
+    }
+    format!(
+        "peer {owner} uses an address in {block}, the smallest transferable block while a node runs an older release; \
+         upgrade all nodes or request another address"
+    )
 }
 
 impl LeaseError {

@@ -9,6 +9,8 @@ pub(crate) mod pools;
 pub(crate) mod prefix6;
 pub(crate) mod space;
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use meshwork_wire::record::PodKey;
@@ -55,7 +57,7 @@ impl Allocator {
         pending: PendingLease,
         out: &mut Decision,
     ) -> Option<PendingLease> {
-        if !try_reply(view, permit, requester, &pending, out) {
+        if !try_reply(view, permit, requester, &self.claimed(), &pending, out) {
             if self.pending.len() >= MAX_PENDING {
                 return Some(pending);
             }
@@ -67,8 +69,15 @@ impl Allocator {
     /// Answers queued requests, up to the first that needs a commit.
     pub(crate) fn serve(&mut self, view: &View<'_>, permit: LeasePermit, requester: &Requester, out: &mut Decision) {
         if (view.confirmed || permit.new) && view.ring.exists() {
-            self.pending.retain(|pending| out.has_changes() || !try_reply(view, permit, requester, pending, out));
+            let claimed = self.claimed();
+            self.pending
+                .retain(|pending| out.has_changes() || !try_reply(view, permit, requester, &claimed, pending, out));
         }
+    }
+
+    /// The addresses that queued requests ask for.
+    fn claimed(&self) -> BTreeSet<Ipv4Addr> {
+        self.pending.iter().filter_map(|pending| pending.request.wished).collect()
     }
 
     pub(crate) fn cancel(&mut self, token: u64) {
@@ -125,11 +134,18 @@ fn try_reply(
     view: &View<'_>,
     permit: LeasePermit,
     requester: &Requester,
+    claimed: &BTreeSet<Ipv4Addr>,
     pending: &PendingLease,
     out: &mut Decision,
 ) -> bool {
+    // An address that has just arrived for a queued claim must not go to an ordinary request.
+    let takes_claimed = |lease: &Lease| {
+        let is_claimed = |address: Ipv4Addr| claimed.contains(&address) && view.space.free4().is_free(address.into());
+        pending.request.wished.is_none() && lease.ipv4().is_some_and(is_claimed)
+    };
     match choose_lease(view, permit, requester, &pending.request) {
         Ok(None) => return false,
+        Ok(Some(lease)) if takes_claimed(&lease) => return false,
         Ok(Some(lease)) => {
             store(view, &lease, out);
             out.effects.push(Effect::Granted { token: pending.token, lease });

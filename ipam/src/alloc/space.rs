@@ -1,7 +1,7 @@
 //! The index of this node's free, leased and quarantined addresses, derived from the snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -34,6 +34,8 @@ pub(crate) struct AddressSpace {
     holders: BTreeMap<IpAddr, PodKey>,
     /// Addresses that are in use on this host without a lease.
     avoided: BTreeSet<IpAddr>,
+    /// Addresses that are in use without a lease anywhere in the mesh.
+    withheld: BTreeSet<Ipv4Addr>,
     /// Owned addresses that peers may be using. See [`crate::recovery::claims`].
     contested: IntervalSet,
     quarantined: BTreeSet<PodKey>,
@@ -55,6 +57,7 @@ impl AddressSpace {
             free6: FreeList::default(),
             holders: BTreeMap::new(),
             avoided: BTreeSet::new(),
+            withheld: BTreeSet::new(),
             contested: IntervalSet::default(),
             quarantined: BTreeSet::new(),
         }
@@ -77,6 +80,20 @@ impl AddressSpace {
     pub(crate) fn avoid(&mut self, mut addresses: BTreeSet<IpAddr>) {
         addresses.retain(|address| address.is_ipv4() || self.own6.contain(*address));
         self.avoided = addresses;
+    }
+
+    /// Takes effect at the next rebuild.
+    pub(crate) fn withhold(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        self.withheld = addresses;
+    }
+
+    /// The withheld addresses that would otherwise be free on this node.
+    pub(crate) fn unused_withheld<'a>(&'a self, ring: &'a RingState) -> impl Iterator<Item = Ipv4Addr> + 'a {
+        self.withheld.iter().copied().filter(move |address| {
+            let (number, address) = (u32::from(*address), IpAddr::V4(*address));
+            let is_used = self.holders.contains_key(&address) || self.avoided.contains(&address);
+            ring.owns(number) && !is_used && !self.contested.contains(number)
+        })
     }
 
     /// Resolves IPv6 prefix collisions in favour of the lower ID. Returns whether this node's prefix changed, which
@@ -113,6 +130,7 @@ impl AddressSpace {
             let (list, number) = self.locate_mut(address);
             list.take(number);
         }
+        self.withheld.iter().for_each(|address| self.free4.take((*address).into()));
         for (sequence, address) in &snapshot.freed {
             let (list, number) = self.locate_mut(*address);
             if list.is_free(number) {
@@ -132,6 +150,7 @@ impl AddressSpace {
                     self.avoided.remove(address);
                 }
             }
+            Change::PutFreed { address: IpAddr::V4(address), .. } if self.withheld.contains(address) => {}
             Change::PutFreed { sequence, address } => {
                 let (list, number) = self.locate_mut(*address);
                 list.enqueue(*sequence, number);

@@ -30,7 +30,7 @@ mod steps;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -206,6 +206,25 @@ impl Ipam {
     pub fn avoid(&mut self, addresses: BTreeSet<IpAddr>) {
         self.space.avoid(addresses);
         self.rebuild();
+    }
+
+    /// Sets the peers that accept ring entries of any size. Once all members of the range do, a claim moves a single
+    /// address. Until then it moves a block of the minimum size.
+    pub fn set_small_block_peers(&mut self, peers: BTreeSet<PeerId>) {
+        self.peers.set_accept_small_blocks(peers);
+    }
+
+    /// Replaces the addresses that are never leased, whichever node owns them. Only a drain transfers them. Existing
+    /// leases are not affected.
+    pub fn withhold(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        self.space.withhold(addresses);
+        self.rebuild();
+    }
+
+    /// The withheld addresses that this node owns and that nothing else uses.
+    #[must_use]
+    pub fn withheld(&self) -> BTreeSet<Ipv4Addr> {
+        self.space.unused_withheld(&self.ring).filter(|address| !self.config.is_reserved(*address)).collect()
     }
 
     /// Applies a decision's changes after they have been committed.

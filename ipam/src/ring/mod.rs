@@ -53,7 +53,7 @@ struct Cache {
 
 impl RingState {
     pub(crate) fn new(config: &Config, id: Option<RingId>) -> Self {
-        let remote = RemoteEntries::new(config.range4, config.max_prefix_len(), id);
+        let remote = RemoteEntries::new(config.range4, id);
         let (me, held, merged) = (config.identity.peer_id(), Ring::default(), Ring::default());
         Self {
             me,

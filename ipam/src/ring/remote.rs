@@ -54,7 +54,6 @@ pub(crate) struct RingSummary {
 #[derive(Debug)]
 pub(crate) struct RemoteEntries {
     range: Ipv4Net,
-    max_prefix_len: u8,
     keys: BTreeMap<PeerId, PublicKey>,
     /// Peers' ranges that are disjoint from this node's.
     other_ranges: BTreeMap<PeerId, Ipv4Net>,
@@ -64,9 +63,9 @@ pub(crate) struct RemoteEntries {
 }
 
 impl RemoteEntries {
-    pub(crate) fn new(range: Ipv4Net, max_prefix_len: u8, current: Option<RingId>) -> Self {
+    pub(crate) fn new(range: Ipv4Net, current: Option<RingId>) -> Self {
         let (keys, other_ranges, origins) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { range, max_prefix_len, keys, other_ranges, origins, current, ring: Ring::default() }
+        Self { range, keys, other_ranges, origins, current, ring: Ring::default() }
     }
 
     /// The ring that is merged.
@@ -244,7 +243,7 @@ impl RemoteEntries {
 
     /// Whether a prefix is a valid block of the range.
     pub(crate) fn fits(&self, prefix: Ipv4Net) -> bool {
-        prefix == prefix.trunc() && self.range.contains(&prefix) && prefix.prefix_len() <= self.max_prefix_len
+        prefix == prefix.trunc() && self.range.contains(&prefix)
     }
 
     /// Whether the donor publishes the same entry, so that its signature has been checked.
@@ -309,7 +308,7 @@ mod tests {
     }
 
     fn remote(known: &[&Identity]) -> RemoteEntries {
-        let mut remote = RemoteEntries::new(net("10.0.0.0/16"), 30, Some(RING));
+        let mut remote = RemoteEntries::new(net("10.0.0.0/16"), Some(RING));
         remote.set_keys(known.iter().map(|identity| (identity.peer_id(), identity.public_key())).collect());
         remote
     }
@@ -354,10 +353,10 @@ mod tests {
     #[test]
     fn malformed_entries_are_rejected() {
         let (peer, mut remote) = (PeerId([3; 16]), remote(&[]));
-        let bad = ["10.1.0.0/24", "10.0.0.0/15", "10.0.0.0/31", "10.0.0.1/24"].map(|text| (net(text), part(peer, 1)));
+        let bad = ["10.1.0.0/24", "10.0.0.0/15", "10.0.0.1/24"].map(|text| (net(text), part(peer, 1)));
         let endless = (net("10.0.4.0/24"), part(peer, u64::MAX));
         assert!(!remote.update(peer, bad.into_iter().chain([endless]).collect()));
-        assert_eq!(remote.rejected(), (0, 5));
+        assert_eq!(remote.rejected(), (0, 4));
         assert!(remote.rings().is_empty());
     }
 

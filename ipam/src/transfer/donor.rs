@@ -104,6 +104,10 @@ fn grant(
     if !view.ring.exists() || !may_donate(view) || is_paused {
         return Err(Denial::NotReady);
     }
+    // A claim that follows another one can arrive before gossip has told the claimant of the new owner.
+    if wanted.within.is_some_and(|within| within.prefix_len() == 32 && !view.ring.owns(within.addr().into())) {
+        return Err(Denial::NotReady);
+    }
     let block = block_for_request(view, wanted).ok_or(Denial::NoSpace)?;
     // A joiner without a ring asks blindly. Once gossip arrives, it can find an owner with a full-sized block.
     let owns_little = view.ring.owned() < size(view.config.range4) / 2;

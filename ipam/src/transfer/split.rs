@@ -1,5 +1,7 @@
 //! Chooses the block to donate by buddy allocation: normally at most half of the largest free CIDR block.
 
+use std::net::Ipv4Addr;
+
 use ipnet::Ipv4Net;
 
 use crate::alloc::free_list::{Scope, Usage};
@@ -11,6 +13,9 @@ use crate::view::View;
 
 /// The most pieces that a split can leave.
 const MAX_PIECES: usize = 32;
+
+/// With more blocks than this, a donor stops splitting for claims, because each split adds a block per prefix bit.
+const MAX_BLOCKS_FOR_CLAIM_SPLIT: usize = 128;
 
 /// An aligned prefix without leases.
 #[derive(Debug, Clone, Copy)]
@@ -25,6 +30,7 @@ pub(super) fn block_for_request(view: &View<'_>, request: &BlockRequest) -> Opti
     // A donor that fell below the low-water mark would request the space back, and a small range would circulate.
     let is_spare = |block: &FreeBlock| view.space.free4().free().saturating_sub(size(block.prefix)) >= LOW_WATER;
     match request.within {
+        Some(within) if within.prefix_len() == 32 && view.allows_small_blocks() => claimed_block(view, within.addr()),
         Some(within) => block_within(view, within, wanted_len),
         None if request.urgent => common_block(view, wanted_len).or_else(|| last_block(view)),
         None => common_block(view, wanted_len).filter(is_spare),
@@ -59,6 +65,15 @@ fn block_within(view: &View<'_>, within: Ipv4Net, wanted_len: u8) -> Option<Free
     Usage::ALL.into_iter().find_map(pick)
 }
 
+/// A claimed address alone, so that its neighbours keep their place in the reuse order. A fragmented donor gives the
+/// largest free block around it instead.
+fn claimed_block(view: &View<'_>, address: Ipv4Addr) -> Option<FreeBlock> {
+    let blocks = free_blocks_of_any_size(view, Scope::ALL, Usage::Reclaimed);
+    let around = blocks.into_iter().find(|block| block.prefix.contains(&address))?;
+    let is_fragmented = view.snapshot.record().is_some_and(|record| record.block_count() > MAX_BLOCKS_FOR_CLAIM_SPLIT);
+    Some(if is_fragmented { around } else { FreeBlock { prefix: address.into(), ..around } })
+}
+
 fn largest(blocks: &[FreeBlock]) -> Option<FreeBlock> {
     blocks.iter().min_by_key(|block| block.prefix.prefix_len()).copied()
 }
@@ -84,9 +99,22 @@ fn may_split(view: &View<'_>) -> bool {
     view.snapshot.record().is_none_or(|record| record.block_count() + MAX_PIECES <= MAX_RECORD_BLOCKS)
 }
 
-/// The transferable blocks whose addresses have at most the given usage.
+/// The transferable blocks whose addresses have at most the given usage. A block that a claim left below the minimum
+/// size moves only as a whole.
 fn free_blocks(view: &View<'_>, scope: Scope, usage: Usage) -> Vec<FreeBlock> {
+    let (mut blocks, allows_small) = (free_blocks_of_any_size(view, scope, usage), view.allows_small_blocks());
+    blocks.retain(|block| {
+        block.prefix.prefix_len() <= view.config.max_prefix_len() || (allows_small && block.parent == block.prefix)
+    });
+    blocks
+}
+
+fn free_blocks_of_any_size(view: &View<'_>, scope: Scope, usage: Usage) -> Vec<FreeBlock> {
     let mut free = view.space.free4().matching(scope, usage);
+    // The recipient withholds the same addresses.
+    if view.draining && scope == Scope::ALL {
+        view.space.unused_withheld(view.ring).map(u32::from).for_each(|number| free.insert(number, number));
+    }
     // The network and broadcast addresses are never leased, so they move with their blocks.
     for reserved in <[u32; 2]>::from(span(view.config.range4)) {
         if view.ring.owns(reserved) && view.space.free4().is_in(scope, reserved) {
@@ -100,6 +128,5 @@ fn free_blocks(view: &View<'_>, scope: Scope, usage: Usage) -> Vec<FreeBlock> {
         let clip = move |(first, last): (u32, u32)| to_prefixes(first.max(from), last.min(to));
         free.overlapping(from, to).flat_map(clip).map(move |prefix| FreeBlock { parent, prefix })
     });
-    let blocks = blocks.filter(|block| block.prefix.prefix_len() <= view.config.max_prefix_len());
     blocks.filter(|block| may_split(view) || block.parent == block.prefix).collect()
 }

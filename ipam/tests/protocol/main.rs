@@ -7,6 +7,7 @@ mod allocation;
 mod availability;
 mod behaviour;
 mod bootstrap;
+mod claims;
 mod drain;
 mod early_disks;
 mod injected_bugs;

@@ -6,7 +6,7 @@
 use crate::mesh::bugs::Bug;
 use crate::mesh::random::{schedules, seed};
 use crate::mesh::scenarios::{autoscaling, outage, scenario, turnover};
-use crate::mesh::schedule::FaultModel;
+use crate::mesh::schedule::{FaultModel, Schedule};
 use crate::mesh::shrink::{report, run, run_all, run_generated};
 use crate::mesh::{Settings, Stats};
 
@@ -78,6 +78,14 @@ fn unsafe_faults_stay_confined_and_converge_to_one_owner() {
     // A single replayed schedule may lack either the rollback or the removal.
     let is_replay = rollback_schedules() == 1;
     assert!(is_replay || stats.restored > rollback_schedules() / 10 && stats.removed > 0, "too few faults: {stats:?}");
+}
+
+/// Claims split blocks below their ordinary minimum size only in a range larger than /18.
+#[test]
+fn claims_of_single_addresses_in_a_large_range_cause_no_duplicate() {
+    let count = schedules().div_ceil(50);
+    let generate = |seed| Schedule { range: "10.9.0.0/17", ..Schedule::generate(FaultModel::Safe, seed, 500) };
+    assert_eq!(run_generated(count, generate).duplicates, 0);
 }
 
 /// Random schedules rarely produce duplicates, so both sides of a partition force the same removal.

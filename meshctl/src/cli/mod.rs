@@ -567,12 +567,15 @@ pub(crate) struct AttachArgs {
     /// name as docker:NAME, podman:NAME, containerd:NAME or netns:NAME
     #[arg(value_name = "NAME")]
     pub(crate) netns: PathBuf,
-    /// Request this IPv4 address
+    /// Request this IPv4 address. Any free address of the range works on any node
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) ip: Option<IpAddr>,
-    /// Claim the --ip address after a lost lease or a move from another node. Its owner transfers it if it is free
+    /// Accepted for compatibility: --ip always claims its address
     #[arg(long, requires = "ip")]
     pub(crate) claim: bool,
+    /// Let the pod take this floating IPv4 address, for example with keepalived; repeatable or comma-separated
+    #[arg(long = "floating-ip", value_name = "ADDRESS", value_delimiter = ',')]
+    pub(crate) floating: Vec<IpAddr>,
     /// Allocate the IPv4 address from this pool
     #[arg(long, value_name = "NAME")]
     pub(crate) pool: Option<String>,

@@ -15,6 +15,7 @@ pub(crate) mod owners;
 pub(crate) mod publisher;
 pub(crate) mod quarantine;
 pub(crate) mod report;
+pub(crate) mod small_blocks;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -21,6 +21,7 @@ use crate::config::RingStart;
 use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
 use crate::ipam::allocator::AddressEvent;
+use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::membership::keyrings::{self, KeyringUpdate};
 use crate::paths::probe_socket::Frame;
@@ -132,6 +133,10 @@ impl Node {
             SecretStatuses::ID => self.io.keyring_peers_changed.notify_one(),
             Ring::ID => self.allocator_feed.ring_changed(origin),
             FreeSpace::ID | WitnessSets::ID | Seeds::ID => self.allocator_feed.member_changed(origin),
+            SmallBlockSupport::ID => {
+                self.small_blocks.peer_changed(&self.mesh, origin);
+                self.allocator_feed.member_changed(origin);
+            }
             Removals::ID => {
                 self.mesh.removals_changed(origin);
                 self.allocator_feed.expedite(now);

@@ -60,6 +60,7 @@ use crate::ipam::owners::{Owners, prefixes_of};
 use crate::ipam::publisher::Publisher;
 use crate::ipam::quarantine::Quarantine;
 use crate::ipam::report::RingEvents;
+use crate::ipam::small_blocks::SmallBlocks;
 pub use crate::membership::clusters::ClusterError;
 pub use crate::membership::names::NameError;
 use crate::membership::roster::Roster;
@@ -116,6 +117,7 @@ pub struct Node {
     rpc: Rpc,
 
     allocator_feed: AllocatorFeed,
+    small_blocks: SmallBlocks,
     publisher: Publisher,
     retries: RetryLimiter,
     group_commit: GroupCommit,
@@ -303,6 +305,7 @@ impl Node {
             roster: Roster::new(now, restored.peers.clone()),
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
+            small_blocks: SmallBlocks::new(now, &mut mesh.writer()),
             publisher: Publisher::default(),
             retries: RetryLimiter::default(),
             group_commit: GroupCommit::default(),
@@ -448,6 +451,7 @@ impl Node {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);
         }
+        self.small_blocks.flush(|peers| self.io.allocator.set_small_block_peers(peers));
         self.allocator_feed.flush(
             now,
             &self.mesh,

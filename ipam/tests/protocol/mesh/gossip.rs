@@ -139,6 +139,9 @@ impl World {
             let members =
                 self.nodes[node].seen.iter().map(|(other, seen)| (self.id(*other), self.member(node, *other, seen)));
             let members: BTreeMap<_, _> = members.collect();
+            if let Some(ipam) = &mut self.nodes[node].ipam {
+                ipam.set_small_block_peers(members.keys().copied().collect());
+            }
             self.input(node, Input::Members(members));
         }
     }

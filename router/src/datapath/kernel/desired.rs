@@ -126,7 +126,11 @@ impl Overlay {
                 None => unreachable(range),
             });
         }
-        self.local.iter().for_each(|prefix| routing.add(unreachable(*prefix)));
+        for prefix in &self.local {
+            // A block of one address must yield to the route of its pod.
+            let is_single = prefix.prefix_len() == prefix.max_prefix_len();
+            routing.add(if is_single { fallback_route(*prefix) } else { unreachable(*prefix) });
+        }
         let ids = nexthop_ids::assign(self.peers.keys().copied());
         for (peer, prefixes) in &self.peers {
             if let Some(ids) = ids.get(peer) {

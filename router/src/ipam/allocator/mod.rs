@@ -10,7 +10,7 @@ mod liveness;
 mod tests;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
@@ -146,6 +146,11 @@ impl Allocator {
     /// Continues with an incarnation above a copy's. Returns false if the queue is full.
     pub fn go_on_above(&self, copied: Incarnation) -> bool {
         self.requests.try_send(Request::Above(Incarnation(copied.0.saturating_add(1)))).is_ok()
+    }
+
+    /// Sets the peers that accept ring entries of any size. Returns false if the queue is full.
+    pub(crate) fn set_small_block_peers(&self, peers: BTreeSet<PeerId>) -> bool {
+        self.requests.try_send(Request::SmallBlockPeers(peers)).is_ok()
     }
 
     /// Leases an address, waiting up to the timeout for free space or a ring.

@@ -3,7 +3,7 @@
 //! It checks for a suspension before each request, so a lease requested just after waking is based on current
 //! ownership.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -38,6 +38,7 @@ pub(super) enum Request {
     Leave { deadline: Instant, reply: oneshot::Sender<Result<(), LeaveError>> },
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
+    SmallBlockPeers(BTreeSet<PeerId>),
     Write { update: Update, reply: WriteReply },
     Handover(Handover),
 }
@@ -204,6 +205,7 @@ impl Worker {
             Request::Handover(_) => {}
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
             Request::Above(incarnation) => self.go_on_above(incarnation),
+            Request::SmallBlockPeers(peers) => self.ipam.set_small_block_peers(peers),
             Request::Write { update, reply } => {
                 // The caller may be gone.
                 let _ = reply.send(self.record(|state| update.commit(state)).map_err(StoreError::from));

@@ -86,7 +86,7 @@ impl Host {
         for link in self.links.keys().filter(|link| !known.contains(*link) && !known_gone.contains(*link)) {
             let held = self.held.iter().filter(|(_, of)| *of == link).map(|(address, _)| *address).collect();
             let reason = "the pod link has no lease: the record was lost, or the attachment was interrupted".to_owned();
-            let remedy = "attach the pod again with the same --ip and --claim, or delete the link";
+            let remedy = "attach the pod again with the same --ip, or delete the link";
             findings.push(finding(FindingKind::NoLease, format!("link {link}"), held, reason, remedy));
         }
         findings

@@ -37,7 +37,7 @@ fn pools_span_nodes_and_an_address_can_move_between_them() {
         Ok(if message.contains("shop/db") { Progress::Done(message) } else { Progress::Missing(message) })
     })
     .unwrap();
-    assert!(refused.contains("smallest transferable block") && refused.contains("(h2)"), "{refused}");
+    assert!(refused.contains("release it there") && refused.contains("(h2)"), "{refused}");
     there.detach();
     let started_at = Instant::now();
     assert_eq!(moved.attach(&claim), theirs);
@@ -100,13 +100,13 @@ fn inconsistent_leases_are_found_and_claimed_or_reclaimed() {
 }
 
 /// A namespace for `meshctl attach`.
-struct ManualPod<'a> {
+pub(crate) struct ManualPod<'a> {
     host: &'a Host,
     namespace: Namespace,
 }
 
 impl<'a> ManualPod<'a> {
-    fn new(host: &'a Host, name: &str) -> Self {
+    pub(crate) fn new(host: &'a Host, name: &str) -> Self {
         ip(&["netns", "add", host.sandbox(name).netns.file_name().unwrap().to_str().unwrap()]);
         Self { host, namespace: host.pod_namespace(name).unwrap() }
     }
@@ -115,18 +115,18 @@ impl<'a> ManualPod<'a> {
         self.try_attach(more).unwrap()
     }
 
-    fn try_attach(&self, more: &[&str]) -> Result<Ipv4Addr, String> {
+    pub(crate) fn try_attach(&self, more: &[&str]) -> Result<Ipv4Addr, String> {
         let words = [&["attach", self.namespace.name()], more].concat();
         let output = self.host.namespace().output(self.host.meshctl_line(&words)).unwrap();
         let [addresses, message] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         if output.status.success() { Ok(addresses.split(' ').next().unwrap().parse().unwrap()) } else { Err(message) }
     }
 
-    fn reaches(&self, address: Ipv4Addr) -> bool {
+    pub(crate) fn reaches(&self, address: Ipv4Addr) -> bool {
         Ping::to(address).run(&self.namespace).unwrap().received > 0
     }
 
-    fn detach(&self) {
+    pub(crate) fn detach(&self) {
         self.host.meshctl(&["detach", self.namespace.name()]).unwrap();
     }
 

@@ -8,6 +8,7 @@ mod support;
 
 mod addresses;
 mod families;
+mod fixed;
 mod kills;
 mod ownership;
 mod rolled_back;

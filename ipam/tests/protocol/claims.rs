@@ -1,0 +1,95 @@
+//! Claims of single addresses in a range whose ordinary blocks are larger, and withheld addresses.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use meshwork_ipam::{Claim, Input, LeaseError, LeaseRequest};
+
+use crate::lossless::LosslessMesh;
+
+/// A mesh with the default range, in which the first `upgraded` nodes accept small blocks.
+fn mesh(nodes: u8, upgraded: usize) -> LosslessMesh {
+    let mut mesh = LosslessMesh::new("10.32.0.0/12", nodes);
+    let peers: BTreeSet<_> = (0..upgraded).map(|node| mesh.id(node)).collect();
+    mesh.nodes[..upgraded].iter_mut().for_each(|node| node.ipam.set_small_block_peers(peers.clone()));
+    mesh.advance(Duration::from_secs(6));
+    mesh
+}
+
+fn request(address: Ipv4Addr) -> LeaseRequest {
+    let sandbox = address.to_string();
+    LeaseRequest { sandbox, wished: Some(address), claim: Some(Claim::Moves), ..LeaseRequest::default() }
+}
+
+fn drain(mesh: &mut LosslessMesh, node: usize) {
+    let deadline = mesh.now + Duration::from_secs(30);
+    mesh.input(node, Input::Leave { token: 0, deadline });
+    (0..30).for_each(|_| mesh.advance(Duration::from_secs(1)));
+    assert_eq!((mesh.left.take(), mesh.owned(node)), (Some(Ok(())), 0));
+}
+
+#[test]
+fn consecutive_addresses_move_between_nodes_one_by_one() {
+    let mut mesh = mesh(3, 3);
+    let neighbour = mesh.lease(0, "neighbour").unwrap();
+    let addresses = [1, 2, 3].map(|offset| Ipv4Addr::from_bits(neighbour.to_bits() + offset));
+    for turn in 0..4 {
+        for (index, address) in addresses.into_iter().enumerate() {
+            let (node, next) = ((index + turn) % 3, (index + turn + 1) % 3);
+            assert_eq!(mesh.ask(node, request(address)), Ok(address));
+            let conflict = LeaseError::HeldElsewhere { address, owner: mesh.id(node), part: address.into() };
+            assert_eq!(mesh.ask(next, request(address)), Err(conflict));
+        }
+        addresses.iter().enumerate().for_each(|(index, name)| mesh.release((index + turn) % 3, &name.to_string()));
+    }
+    assert_eq!((0..3).map(|node| mesh.owned(node)).sum::<u64>(), 1 << 20);
+    drain(&mut mesh, 1);
+}
+
+#[test]
+fn an_older_member_keeps_blocks_at_the_minimum_size() {
+    let mut mesh = mesh(3, 2);
+    let beside = Ipv4Addr::from_bits(mesh.lease(0, "neighbour").unwrap().to_bits() + 1);
+    let refused = mesh.ask(1, request(beside)).unwrap_err().to_string();
+    assert!(refused.contains("10.32.0.0/26") && refused.contains("older release"), "{refused}");
+    let alone = Ipv4Addr::new(10, 32, 7, 7);
+    assert_eq!(mesh.ask(1, request(alone)), Ok(alone));
+    assert!((0..3).all(|node| mesh.smallest_published(node).unwrap().prefix_len() <= 26));
+}
+
+#[test]
+fn a_released_address_is_the_last_that_ordinary_pods_get() {
+    let (mut mesh, address) = (mesh(2, 2), Ipv4Addr::new(10, 32, 0, 9));
+    assert_eq!(mesh.ask(1, request(address)), Ok(address));
+    mesh.release(1, &address.to_string());
+    assert!((0..1100).all(|pod| mesh.lease(1, &pod.to_string()).unwrap() != address));
+    assert_eq!(mesh.ask(0, request(address)), Ok(address));
+}
+
+#[test]
+fn scattered_claims_do_not_overflow_a_record() {
+    let (mut mesh, mut random) = (mesh(3, 3), fastrand::Rng::with_seed(1));
+    for number in 0..100 {
+        let address = Ipv4Addr::new(10, 32 + number % 16, number, random.u8(1..255));
+        assert_eq!(mesh.ask(usize::from(number % 3), request(address)), Ok(address), "claim {number}");
+    }
+}
+
+#[test]
+fn a_withheld_address_is_not_leased_or_claimed_but_leaves_with_a_drain() {
+    let mut mesh = mesh(3, 3);
+    let used = mesh.lease(1, "first").unwrap();
+    let free = Ipv4Addr::from_bits(used.to_bits() + 1);
+    mesh.nodes.iter_mut().for_each(|node| node.ipam.withhold([used, free].into()));
+    assert_eq!(mesh.nodes[1].ipam.withheld(), [free].into());
+    assert_ne!(mesh.lease(1, "second").unwrap(), free);
+    ["first", "second"].into_iter().for_each(|sandbox| mesh.release(1, sandbox));
+    for address in [used, free] {
+        assert!(mesh.ask(1, request(address)).is_err() && mesh.ask(2, request(address)).is_err());
+    }
+    drain(&mut mesh, 1);
+    assert_eq!(mesh.nodes.iter().flat_map(|node| node.ipam.withheld()).collect::<Vec<_>>(), [used, free]);
+    mesh.nodes.iter_mut().for_each(|node| node.ipam.withhold(BTreeSet::new()));
+    assert_eq!(mesh.ask(2, request(free)), Ok(free));
+}
