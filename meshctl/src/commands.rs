@@ -55,6 +55,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             Ok(report.udp != Udp::Blocked)
         }
         Command::Trace(arguments) => crate::trace::run(global, arguments),
+        Command::Floating => show(global, &client, table::floating),
         Command::Routes => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
         Command::Token(command) => done(crate::token::run(global, &client, command)),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
-    ClusterState, Clusters, ConnectionState, Connections, Ipam, IpamState, Multicast, PathsReport, PeerState, Peers,
-    RouteState, Status, SubnetRoutes,
+    ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast, PathsReport,
+    PeerState, Peers, RouteState, Status, SubnetRoutes,
 };
 use meshwork_api::service::Services;
 use serde::Serialize;
@@ -101,6 +101,16 @@ impl Resource for SubnetRoutes {
         let is_unused = self.routes.iter().all(|route| route.state == RouteState::Unused);
         let problem = self.problems.first().map(|problem| format!("working subnet routes: {problem}"));
         problem.or_else(|| is_unused.then(|| "an accepted or advertised subnet route".to_owned()))
+    }
+}
+
+impl Resource for FloatingAddresses {
+    const ROUTE: &str = "/v1/floating";
+
+    fn awaited(&self) -> Option<String> {
+        let unheld = self.addresses.iter().find(|floating| floating.holder.is_none());
+        let unheld = unheld.map(|floating| format!("a pod to take {}", floating.address));
+        unheld.or_else(|| self.addresses.is_empty().then(|| "a pod to declare a floating address".to_owned()))
     }
 }
 

@@ -168,6 +168,13 @@ impl Sources {
         self.mesh.values().find_map(|node| node.here.as_ref())
     }
 
+    /// The addresses that the daemon has reported for a pod of the local node.
+    #[must_use]
+    pub fn local_addresses(&self, pod: &PodName) -> Vec<IpAddr> {
+        let pod = self.mesh.values().find(|node| node.here.is_some()).and_then(|node| node.pods.get(pod));
+        pod.map(|pod| pod.addresses.iter().copied().collect()).unwrap_or_default()
+    }
+
     /// Whether the daemon has reported these addresses for a pod.
     #[must_use]
     pub fn mesh_has(&self, pod: &PodName, addresses: &BTreeSet<IpAddr>) -> bool {

@@ -26,6 +26,7 @@ pub mod daemon;
 pub mod datapath;
 mod dns;
 mod fallback;
+mod floating;
 mod flows;
 mod handover;
 mod health;
@@ -57,6 +58,8 @@ pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
 pub use credentials::redeem_token;
 #[doc(hidden)]
 pub use fallback::fuzzing::parse_tcp_fallback_input;
+#[doc(hidden)]
+pub use floating::fuzzing::{floating_seeds, read_floating_input};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]

@@ -157,7 +157,7 @@ pub struct MeshPod {
     pub sandbox: String,
     /// Namespace, name and labels.
     pub pod: PodIdentity,
-    /// One address per family.
+    /// One address per family, followed by its floating addresses.
     pub addresses: Vec<IpAddr>,
     /// For a pod in another cluster, the requested labels that its node has published.
     #[serde(default, skip_serializing_if = "KnownLabels::is_empty")]

@@ -221,6 +221,11 @@ impl Ipam {
         self.rebuild();
     }
 
+    /// The prefixes of all pools.
+    pub fn pool_prefixes(&self) -> impl Iterator<Item = Ipv4Net> {
+        self.space.pools().iter().map(|(_, prefix)| prefix)
+    }
+
     /// The withheld addresses that this node owns and that nothing else uses.
     #[must_use]
     pub fn withheld(&self) -> BTreeSet<Ipv4Addr> {

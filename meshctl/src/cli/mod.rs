@@ -154,6 +154,10 @@ pub(crate) enum Command {
     ///
     /// With --wait, waits until a route is up or advertised and no problem is reported.
     Routes,
+    /// List floating addresses, their holders and the pods that declare them
+    ///
+    /// With --wait, waits until every floating address has a holder.
+    Floating,
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.

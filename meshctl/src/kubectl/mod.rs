@@ -42,6 +42,7 @@ const READ_ONLY: &[(&str, &[&str])] = &[
     ("paths", &[]),
     ("netcheck", &[]),
     ("routes", &[]),
+    ("floating", &[]),
     ("events", &[]),
     ("version", &[]),
     ("ipam", &["status", "check"]),

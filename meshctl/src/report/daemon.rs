@@ -14,7 +14,7 @@ use super::{Content, ReportArguments, Source};
 use crate::table::{self, Width};
 
 /// Routes below `/v1`. Responses are stored unparsed, which keeps the fields of a newer daemon.
-const ROUTES: [&str; 17] = [
+const ROUTES: [&str; 18] = [
     "version",
     "status",
     "health",
@@ -27,6 +27,7 @@ const ROUTES: [&str; 17] = [
     "ipam",
     "ipam/check",
     "pods",
+    "floating",
     "dns",
     "services",
     "policy",

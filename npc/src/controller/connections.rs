@@ -38,9 +38,15 @@ pub(super) struct ConnectionFilter {
 
 impl ConnectionFilter {
     pub(super) fn new(state: &State) -> Self {
-        let links = state.links.iter();
-        let links = links.flat_map(|(link, pod)| pod.addresses.iter().map(move |address| (*address, link.clone())));
-        Self { links: links.collect(), installed: Arc::clone(&state.installed) }
+        let mut links = HashMap::new();
+        for (link, pod) in &state.links {
+            // Only the mesh knows floating addresses. A lease takes precedence, because a pod can have several links.
+            for address in state.sources.local_addresses(&pod.name) {
+                links.entry(address).or_insert_with(|| link.clone());
+            }
+            links.extend(pod.addresses.iter().map(|address| (*address, link.clone())));
+        }
+        Self { links, installed: Arc::clone(&state.installed) }
     }
 
     /// `host` holds the addresses of this node.

@@ -8,6 +8,7 @@ mod context;
 mod dns;
 mod dns_metrics;
 mod errors;
+mod floating;
 mod flows;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -6,15 +6,16 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use meshwork_api::connectivity::TEST_NAMESPACE;
-use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest};
+use meshwork_api::model::{Done, FloatingLeaseRequest, Lease, LeaseName, LeaseRequest};
 use meshwork_ipam::{self as ipam, Claim, LeaseError};
 use meshwork_sys::netlink::Netlink;
 use meshwork_wire::record::PodKey;
 use tokio::task::spawn_blocking;
 
-use super::Services;
 use super::errors::{ApiError, Body, Reply};
+use super::{Services, floating};
 use crate::datapath::kernel::held_by_pods;
+use crate::floating::Declaration;
 use crate::node::host_interface;
 use crate::tasks::sandboxes;
 
@@ -30,13 +31,39 @@ const MAX_NAME: usize = meshwork_gossip::limits::MAX_KEY - 8;
 /// Maximum bytes of all fields, so that the gossip entry has room for addresses and lengths.
 const MAX_POD: usize = meshwork_gossip::limits::MAX_VALUE - 1024;
 
-pub(super) async fn lease(State(services): State<Services>, Body(request): Body<LeaseRequest>) -> Reply<Lease> {
+pub(super) async fn lease(State(services): State<Services>, Body(body): Body<FloatingLeaseRequest>) -> Reply<Lease> {
+    let request = body.request;
     // The users' policies do not apply in this namespace.
     if request.pod.namespace == TEST_NAMESPACE {
         let message = format!("cannot lease an address: the namespace {TEST_NAMESPACE} is reserved");
         return Err(ApiError::bad_request(message, "use another namespace"));
     }
-    create_lease(&services, request).await.map(Json)
+    check(&request)?;
+    let declaration = floating::declaration(&request, &body.floating)?;
+    let outcome = lease_and_declare(&services, request, &declaration).await;
+    if outcome.is_err() {
+        services.node.abort_floating(declaration.key).await?;
+    }
+    outcome.map(Json)
+}
+
+async fn lease_and_declare(
+    services: &Services,
+    request: LeaseRequest,
+    declaration: &Declaration,
+) -> Result<Lease, ApiError> {
+    if let Some(IpAddr::V4(address)) = request.address {
+        services.node.check_not_floating(address).await??;
+    }
+    floating::reserve(services, declaration).await?;
+    let is_new = services.allocator.view().leases.get(&declaration.key).is_none();
+    let lease = create_lease(services, request).await?;
+    let committed = services.node.commit_floating(declaration.clone()).await?;
+    if committed.is_err() && is_new {
+        services.allocator.release(lease.sandbox.clone(), Some(lease.interface.clone())).await?;
+    }
+    committed?;
+    Ok(lease)
 }
 
 pub(super) async fn create_lease(services: &Services, request: LeaseRequest) -> Result<Lease, ApiError> {

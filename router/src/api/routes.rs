@@ -76,6 +76,7 @@ fn router(context: Context) -> Router {
         .route("/v1/netcheck", post(netcheck::netcheck))
         .route("/v1/trace", post(super::trace::run))
         .route("/v1/routes", get(super::subnet_routes::list))
+        .route("/v1/floating", get(super::floating::list))
         .route("/v1/multicast", get(multicast))
         .route("/v1/connectivity", post(connectivity::forward))
         .route("/v1/flows", post(flows::page))

@@ -261,6 +261,7 @@ async fn assemble(
     pods.apply(&mut ipam);
     recovery.apply(&mut ipam);
     ipam.keep_apart(config.pools.clone());
+    ipam.withhold(crate::floating::saved_addresses(&config));
     // Must precede reconciliation: routes may be the only trace of leases that the disk has lost.
     ipam.avoid(held_by_pods(&mut netlink)?.into_keys().collect());
     let Host { state, liveness, run, identity, secrets, .. } = host;

@@ -35,6 +35,8 @@ pub(crate) struct LocalPods {
     confirmed: BTreeMap<String, PodKey>,
     /// Leases that are address-only or exempt from masquerading.
     special: BTreeSet<PodKey>,
+    /// The floating addresses that each pod holds.
+    floating: BTreeMap<PodKey, Vec<IpAddr>>,
 }
 
 impl LocalPods {
@@ -42,7 +44,7 @@ impl LocalPods {
         let linked = leases.values().map(|lease| (host_interface(&lease.name), lease.name.clone()));
         let confirmed = linked.filter(|(link, _)| existing.contains(link)).collect();
         let special = leases.values().filter(|lease| is_special(lease)).map(|lease| lease.name.clone()).collect();
-        Self { confirmed, special }
+        Self { confirmed, special, floating: BTreeMap::new() }
     }
 
     /// A lease in the API, with everything needed to create its link.
@@ -97,7 +99,7 @@ impl LocalPods {
 
     /// The usable addresses behind each link. Quarantined addresses are left out, so the pod cannot send from them.
     pub(crate) fn linked(&self, view: &View) -> BTreeMap<String, Vec<IpAddr>> {
-        let addresses = |name| view.leases.get(name).map(|lease| view.usable(lease));
+        let addresses = |name| view.leases.get(name).map(|lease| self.addresses(view, lease));
         let linked = self.confirmed.iter().filter_map(|(link, name)| Some((link.clone(), addresses(name)?)));
         linked.collect()
     }
@@ -105,7 +107,20 @@ impl LocalPods {
     /// Addresses of leases to which a rule of their own applies.
     pub(crate) fn special(&self, view: &View, applies: impl Fn(&Lease) -> bool) -> BTreeSet<IpAddr> {
         let leases = self.special.iter().filter_map(|name| view.leases.get(name)).filter(|lease| applies(lease));
-        leases.flat_map(|lease| view.usable(lease)).collect()
+        leases.flat_map(|lease| self.addresses(view, lease)).collect()
+    }
+
+    pub(crate) fn set_floating(&mut self, floating: BTreeMap<PodKey, Vec<IpAddr>>) {
+        self.floating = floating;
+    }
+
+    /// A pod's usable leased addresses, and then its floating ones, which are routed through its IPv4 address.
+    fn addresses(&self, view: &View, lease: &Lease) -> Vec<IpAddr> {
+        let mut addresses = view.usable(lease);
+        if addresses.iter().any(IpAddr::is_ipv4) {
+            addresses.extend(self.floating.get(&lease.name).into_iter().flatten());
+        }
+        addresses
     }
 }
 

@@ -61,9 +61,13 @@ impl Owners {
         changed
     }
 
+    pub(crate) fn owner(&self, address: IpAddr) -> Option<PeerId> {
+        self.index.get_or_init(|| OwnerIndex::new(self.prefixes())).owner(address)
+    }
+
     /// Whether a node owns an address, or the address is in the pod range and has no known owner.
     pub(crate) fn may_use(&self, mesh: &Mesh, node: PeerId, address: IpAddr) -> bool {
-        match self.index.get_or_init(|| OwnerIndex::new(self.prefixes())).owner(address) {
+        match self.owner(address) {
             Some(owner) => owner == node,
             None => mesh.pod_ranges().iter().any(|range| range.contains(&address)),
         }

@@ -6,9 +6,13 @@ use std::time::Instant;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Store, StoreId};
 
+use super::allocator::View;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
-/// Published by nodes that accept ring entries of any size. Older releases relay it unread.
+/// Older releases divide a range into at most 2 to this power blocks.
+const MAX_BLOCKS_LOG2: u8 = 14;
+
+/// Published by nodes that accept ring entries of any size, and floating addresses. Older releases relay it unread.
 pub(crate) struct SmallBlockSupport;
 
 impl Store for SmallBlockSupport {
@@ -47,4 +51,20 @@ impl SmallBlocks {
     pub(crate) fn flush(&mut self, send: impl FnOnce(BTreeSet<PeerId>) -> bool) {
         self.pending = self.pending && !send(self.peers.clone());
     }
+}
+
+/// A member with this node's range that runs an older release.
+pub(crate) fn older_member(mesh: &Mesh) -> Option<PeerId> {
+    let sharing = mesh.records().iter().filter(|(_, record)| record.ranges.v4 == mesh.config().range4);
+    let is_older =
+        |peer: &PeerId| mesh.is_active(*peer) && mesh.gossip().get::<SmallBlockSupport>(*peer, &()).is_none();
+    sharing.map(|(peer, _)| *peer).find(is_older)
+}
+
+/// Reports an older member that joined after a claim had split a block, and so ignores that block.
+pub(crate) fn fault(mesh: &Mesh, view: &View) -> Option<String> {
+    let max_len = mesh.config().range4.prefix_len() + MAX_BLOCKS_LOG2;
+    let small = view.ownership.get(&mesh.me())?.iter().find(|block| block.prefix_len() > max_len)?;
+    let peer = mesh.label(older_member(mesh)?);
+    Some(format!("{peer} runs an older release and cannot route {small}, which a fixed address split off; upgrade it"))
 }

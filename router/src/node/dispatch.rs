@@ -1,7 +1,9 @@
 //! Routes each event to the components that it concerns, and applies their outputs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use ipnet::IpNet;
 use meshwork_api::event::EventKind;
 use meshwork_credentials::status::SecretStatuses;
 use meshwork_gossip::{Event, MemberState};
@@ -20,7 +22,9 @@ use super::{FatalError, Node, lease_own_address};
 use crate::config::RingStart;
 use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
-use crate::ipam::allocator::AddressEvent;
+use crate::floating::FloatingEntries;
+use crate::ipam::allocator::{AddressEvent, View};
+use crate::ipam::owners::prefixes_of;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::membership::keyrings::{self, KeyringUpdate};
@@ -149,6 +153,7 @@ impl Node {
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
+            FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
             LabelRequests::ID => {
                 self.labels.peer_changed(&self.mesh, origin);
@@ -177,6 +182,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
+        self.floating.peer_changed(&self.mesh, peer);
         self.io.keyring_peers_changed.notify_one();
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
@@ -309,6 +315,7 @@ impl Node {
             tokio::spawn(lease_own_address(self.io.allocator.clone()));
         }
         let (own_changed, owners) = (self.own.update(&self.mesh, &view), self.owners.update(&view));
+        self.floating.view_changed();
         self.dirty.record |= own_changed;
         self.dirty.paths |= own_changed || !owners.is_empty();
         // The own address follows the first block, and one firewall update serves both.
@@ -333,6 +340,24 @@ impl Node {
             self.lease_events.lease_changed(name);
         }
         self.dirty.address_events = true;
+    }
+
+    pub(super) fn update_floating(&mut self, now: Instant) {
+        let index_of = |name: &str| Some(self.io.netlink.link(name).ok()??.index);
+        self.floating.probe(now, &self.io.allocator, &self.pods, index_of);
+        let changed = self.floating.update(now, &mut self.mesh.writer(), &self.io.allocator, &self.owners);
+        if !changed.is_empty() {
+            self.pods.set_floating(self.floating.local_holders(self.mesh.me()));
+            self.tunnel_peers.set_floating(self.floating.add_remote(self.mesh.me(), BTreeMap::new()));
+            changed.into_iter().for_each(|node| self.notify_policy(node));
+            // A failover does not wait for a batch.
+            (self.dirty.paths, self.dirty.overlay) = (true, true);
+        }
+    }
+
+    /// The pod addresses that are delivered on this node.
+    pub(super) fn local_prefixes(&self, view: &View) -> BTreeSet<IpNet> {
+        self.floating.adjust_local(self.mesh.me(), prefixes_of(self.mesh.config(), view, self.mesh.me()))
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, wake: Instant) {

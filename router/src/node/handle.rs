@@ -29,6 +29,7 @@ use super::{ClusterError, EventClock, ExportError, KnownHolders, NameError, Node
 use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
+use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
@@ -140,6 +141,17 @@ impl NodeHandle {
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
+        fn floating_addresses() -> model::FloatingAddresses =
+            node.floating.report(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()));
+        fn check_not_floating(address: Ipv4Addr) -> Result<(), FloatingError> =
+            node.floating.check_fixed(&node.mesh, address);
+        fn begin_floating(new: Declaration) -> Result<(), FloatingError> =
+            node.floating.begin(Instant::now(), Context::new(&node.mesh, &node.owners, &node.io.allocator.view()), new);
+        fn floating_readiness(new: Declaration) -> Result<(), FloatingError> =
+            node.floating.readiness(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()), &new);
+        fn commit_floating(new: Declaration) -> Result<(), FloatingError> =
+            node.floating.commit(&node.io.allocator.view().leases, new);
+        fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);

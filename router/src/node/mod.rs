@@ -51,6 +51,7 @@ pub use crate::dns::static_records::StaticRecordError;
 use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
 use crate::fallback::Fallback;
+use crate::floating::Floating;
 use crate::ipam::allocator::AddressEvent;
 use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
@@ -128,6 +129,7 @@ pub struct Node {
     host: Host,
     node_addresses: NodeAddresses,
     subnets: Subnets,
+    floating: Floating,
     pods: LocalPods,
     endpoints: Endpoints,
     tunnel_peers: TunnelPeers,
@@ -329,6 +331,7 @@ impl Node {
             ring_events: RingEvents::new(&view),
             path_monitor: PathMonitor::default(),
             self_test: SelfTest::new(now),
+            floating: Floating::new(now, &mesh),
             subnets,
             pods,
             mesh,
@@ -363,6 +366,7 @@ impl Node {
             self.mesh.poll_timeout(),
             self.tunnel_peers.poll_timeout(),
             self.subnets.poll_timeout(),
+            self.floating.poll_timeout(),
             self.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
             self.fallback.poll_timeout(),
@@ -395,6 +399,7 @@ impl Node {
             (self.dirty.record, self.dirty.overlay) = (true, true);
         }
         self.apply_peering_outputs();
+        self.update_floating(now);
         self.reconcile(now);
         self.deliver_group(now);
         self.roster.save(now, |update| self.io.store.enqueue(update));
@@ -465,7 +470,7 @@ impl Node {
         self.work.reconciliations += 1;
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
-            let mut local = Vec::from_iter(prefixes_of(self.mesh.config(), &view, self.mesh.me()));
+            let mut local = Vec::from_iter(self.local_prefixes(&view));
             if let Some(traffic) = self.subnets.update(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
                 local.extend(&traffic.advertised);
                 self.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
@@ -616,14 +621,15 @@ impl Node {
     fn overlay(&self) -> Arc<Overlay> {
         let (mesh, config, view) = (&self.mesh, self.mesh.config(), self.io.allocator.view());
         let dns = self.io.dns.as_ref().map(|dns| dns.addresses()).unwrap_or_default();
+        let peers = mesh.active().map(|member| (member.id, prefixes_of(config, &view, member.id))).collect();
         Arc::new(Overlay {
             range4: config.range4,
             range6: config.range6,
             abroad: config.other_ranges.iter().copied().collect(),
             own4: ipam::first_v4(self.own.addresses()),
             own6: ipam::first_v6(self.own.addresses()),
-            local: prefixes_of(config, &view, mesh.me()),
-            peers: mesh.active().map(|member| (member.id, prefixes_of(config, &view, member.id))).collect(),
+            local: self.local_prefixes(&view),
+            peers: self.floating.add_remote(mesh.me(), peers),
             pods: self.pods.linked(&view),
             unlinked: self.pods.special(&view, |lease| lease.origin.address_only),
             unmasqueraded: self.pods.special(&view, |lease| lease.origin.unmasqueraded),

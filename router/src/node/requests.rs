@@ -37,7 +37,7 @@ use crate::observe::work::Work;
 use crate::peering::control::QueueSink;
 use crate::policy::{labels, mesh_pods};
 use crate::services::addresses::{RANGE4, RANGE6};
-use crate::{dns, ipam, paths};
+use crate::{dns, floating, ipam, paths};
 
 /// How long a successor may take to accept the sessions. No packets are forwarded meanwhile.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,6 +119,9 @@ impl Node {
         reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
         reasons.extend(self.node_addresses.fault(&self.mesh));
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
+        let view = self.io.allocator.view();
+        reasons.extend(ipam::small_blocks::fault(&self.mesh, &view));
+        reasons.extend(self.floating.faults(floating::Context::new(&self.mesh, &self.owners, &view)));
         reasons
     }
 
@@ -530,7 +533,8 @@ impl Node {
     #[must_use]
     pub fn node_pods(&self, node: PeerId) -> NodePods {
         let view = self.io.allocator.view();
-        mesh_pods::of_node(&self.mesh, &self.labels, &self.owners, &view.leases, self.own.addresses(), node)
+        let floating = |pod: &PodKey| self.floating.of_pod(node, pod);
+        mesh_pods::of_node(&self.mesh, &self.labels, &self.owners, &view.leases, self.own.addresses(), floating, node)
     }
 
     /// The pods of every node, this one first.

@@ -29,6 +29,8 @@ pub(crate) struct TunnelPeers {
     hosts: BTreeMap<PeerId, HostRecord>,
     /// The monitored advertisers, each with the subnets that are routed to it.
     advertisers: BTreeMap<PeerId, Vec<IpNet>>,
+    /// The floating addresses that each peer holds.
+    floating: BTreeMap<PeerId, BTreeSet<IpNet>>,
     nodes: usize,
     growing_until: Option<Instant>,
 }
@@ -53,6 +55,11 @@ impl TunnelPeers {
         routes.iter().for_each(|(prefix, peer)| advertisers.entry(*peer).or_default().push(*prefix));
         self.changed.extend(differences(&self.advertisers, &advertisers));
         self.advertisers = advertisers;
+    }
+
+    pub(crate) fn set_floating(&mut self, floating: BTreeMap<PeerId, BTreeSet<IpNet>>) {
+        self.changed.extend(differences(&self.floating, &floating));
+        self.floating = floating;
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -96,6 +103,7 @@ impl TunnelPeers {
                     && mesh.record(id).is_some_and(|record| record.overlay.iter().any(std::net::IpAddr::is_ipv4));
                 let subnets = self.advertisers.get(&id);
                 let extra = host.copied().map(IpNet::from).chain(subnets.into_iter().flatten().copied());
+                let extra = extra.chain(self.floating.get(&id).into_iter().flatten().copied());
                 peer.prefixes.extend(extra.filter(|prefix| prefix.addr().is_ipv6() || !awaits_blocks));
                 // A session on a TCP connection is kept open, because its probes find out when UDP works again.
                 TunnelPeer { eager: peer.eager && (eager || links.stream(id).is_some()) || subnets.is_some(), ..peer }

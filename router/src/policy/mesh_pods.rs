@@ -33,13 +33,14 @@ pub(crate) fn of_node(
     owners: &Owners,
     leases: &Leases,
     own: &[IpAddr],
+    floating: impl Fn(&PodKey) -> Vec<IpAddr>,
     node: PeerId,
 ) -> NodePods {
     let mut known = labels.of_node(mesh, node);
     let mut pod = |name: &PodKey, pod: PodRecord| MeshPod {
         sandbox: name.sandbox.clone(),
         pod: PodIdentity { namespace: pod.namespace, name: pod.name, labels: pod.labels },
-        addresses: pod.addresses,
+        addresses: [pod.addresses, floating(name)].concat(),
         known: known.remove(name).unwrap_or_default(),
     };
     let valid = |addresses: &[IpAddr]| {

@@ -59,6 +59,7 @@ targets!(
     frames,
     gossip,
     firewall,
+    floating,
     keys,
     credentials,
     admission,

@@ -61,8 +61,6 @@ pub struct FloatingAddress {
 pub struct FloatingPod {
     /// `NAMESPACE/NAME`, the name alone, or the sandbox ID of a pod without a name.
     pub pod: String,
-    /// The pod's own IPv4 address.
-    pub address: IpAddr,
     /// Its node.
     pub node: PeerName,
 }

@@ -68,13 +68,14 @@ pub(super) fn describe(api: &mut Document) {
         .body::<model::Drain>()
         .returns::<model::Drained>();
     api.get("/v1/pods", "List local leases").returns::<model::Leases>().watch::<event::PodChange>();
-    api.post("/v1/pods", "Create a lease; idempotent").body::<model::LeaseRequest>().returns::<model::Lease>();
+    api.post("/v1/pods", "Create a lease; idempotent").body::<model::FloatingLeaseRequest>().returns::<model::Lease>();
     api.post("/v1/pods/confirm", "Route a pod and wait until it is reachable")
         .body::<model::LeaseName>()
         .returns::<model::Lease>();
     api.post("/v1/pods/release", "Free a lease and remove its interface; idempotent")
         .body::<model::LeaseName>()
         .returns::<model::Done>();
+    api.get("/v1/floating", "List floating addresses and their holders").returns::<model::FloatingAddresses>();
     api.get("/v1/pods/mesh", "List the pods of all nodes")
         .returns::<policy::MeshPods>()
         .watch::<policy::MeshPodsChange>();

@@ -43,7 +43,7 @@ pub struct Overlay {
     pub local: BTreeSet<IpNet>,
     /// Prefixes owned by each peer.
     pub peers: BTreeMap<PeerId, BTreeSet<IpNet>>,
-    /// Addresses of attached pods, by host interface name.
+    /// Addresses of attached pods, by host interface name. IPv4 addresses after the first are floating.
     pub pods: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses whose interfaces and routes another CNI plugin manages.
     pub unlinked: BTreeSet<IpAddr>,
@@ -143,7 +143,13 @@ impl Overlay {
         }
         for (link, addresses) in &self.pods {
             if let Some(index) = links.get(link) {
-                addresses.iter().for_each(|address| routing.add(self.pod_route(*address, *index)));
+                for address in addresses {
+                    let route = self.pod_route(*address, *index);
+                    routing.add(match floating_gateway(addresses, *address) {
+                        None => route,
+                        gateway => Route { gateway, onlink: true, scope: Scope::Global, ..route },
+                    });
+                }
             }
         }
         for ProbeAddresses { pod, mirror } in ProbeAddresses::of(self.range4, self.range6) {
@@ -234,6 +240,12 @@ impl Overlay {
         let prefix = host_prefix(address);
         Route { output: Some(index), source: self.own(prefix), ..unicast(prefix) }
     }
+}
+
+/// The pod's leased address, if `address` is a floating one. It serves as the next hop, so that no neighbour entry stays
+/// behind when the address moves.
+pub(super) fn floating_gateway(of_pod: &[IpAddr], address: IpAddr) -> Option<IpAddr> {
+    of_pod.iter().copied().find(IpAddr::is_ipv4).filter(|leased| address.is_ipv4() && *leased != address)
 }
 
 /// One of our routes, without a next hop.

@@ -12,11 +12,12 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use meshwork_api::health::PROBE_LINK;
+use meshwork_api::link::Mac;
 
 use super::desired::Overlay;
 use super::probe::ProbeAddresses;
 use super::vxlan::{VXLAN_NAME, VXLAN6_NAME, VxlanConfig};
-use super::{POD_LINK_PREFIX, TUN_NAME};
+use super::{POD_LINK_PREFIX, TUN_NAME, mac_of};
 
 /// Name of the table.
 pub const TABLE_NAME: &str = "meshwork";
@@ -134,6 +135,7 @@ pub fn script(overlay: &Overlay) -> String {
     pod_sources(&mut script, clear);
     if let Some(clear) = clear {
         vxlan(&mut script, clear);
+        vxlan_single_sources(&mut script, overlay);
     }
     element(&mut script, LOOPBACK4, &addresses_of(&overlay.dns_only, IpAddr::is_ipv4));
     element(&mut script, LOOPBACK6, &addresses_of(&overlay.dns_only, IpAddr::is_ipv6));
@@ -204,6 +206,18 @@ fn vxlan(script: &mut String, clear: &VxlanConfig) {
         rule(script, VXLAN_INNER, &format!("{family} daddr != @{local} {drop}"));
     }
     rule(script, VXLAN_OUTER, &drop);
+}
+
+/// Accepts a fixed or floating address only from the VXLAN device of the peer that has it now.
+fn vxlan_single_sources(script: &mut String, overlay: &Overlay) {
+    for (peer, prefixes) in &overlay.peers {
+        let single = prefixes.iter().filter(|prefix| prefix.addr().is_ipv4() && prefix.prefix_len() == 32);
+        let addresses = single.map(|prefix| prefix.addr().to_string()).collect::<Vec<_>>().join(", ");
+        if !addresses.is_empty() {
+            let others = format!("ip saddr {{ {addresses} }} ether saddr != {}", Mac(mac_of(*peer)));
+            rule(script, VXLAN_INNER, &format!("{others} counter name {CLEAR_REFUSED} drop"));
+        }
+    }
 }
 
 /// Keeps pods from spoofing addresses, posing as routers and sending to a VXLAN port.

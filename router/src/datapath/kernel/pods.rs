@@ -11,7 +11,7 @@ use meshwork_sys::Result;
 use meshwork_sys::netlink::{InterfaceAddress, Link, Netlink, Scope};
 
 use super::change_log::ChangeLog;
-use super::desired::Overlay;
+use super::desired::{Overlay, floating_gateway};
 use super::reconcile::sysctls_changed;
 use super::{GATEWAY6, sysctls, underlay};
 use crate::config::MIN_POD_MTU;
@@ -66,6 +66,11 @@ pub(super) fn reconcile(
             netlink.add_address(link.index, &gateway)?;
             changed.note("gateway on", &link.name);
         }
+        let addresses = overlay.pods.get(&link.name).map_or(&[][..], Vec::as_slice);
+        let has_floating = addresses.iter().any(|address| floating_gateway(addresses, *address).is_some());
+        if has_floating && sysctls::enable_proxy_arp(&link.name)? {
+            changed.note("settings of", &link.name);
+        }
     }
     Ok(())
 }
@@ -106,7 +111,8 @@ pub(super) fn pin_neighbours(
         }
         // Changing a MAC address flushes the interface's neighbours, even permanent ones.
         let pinned = |address: &IpAddr| snapshot.neighbours.get(&(link.index, *address)).copied().filter(|_| !restored);
-        let addresses = || addresses.iter().filter(|address| address.is_ipv4() || carries_ipv6(link));
+        let leased = || addresses.iter().filter(|address| floating_gateway(addresses, **address).is_none());
+        let addresses = || leased().filter(|address| address.is_ipv4() || carries_ipv6(link));
         if !recheck && addresses().all(|address| pinned(address).is_some()) {
             continue;
         }

@@ -262,6 +262,8 @@ pub fn held_by_pods(netlink: &mut Netlink) -> Result<BTreeMap<IpAddr, String>> {
         pod_links(&netlink.links()?).into_iter().map(|(name, index)| (index, name)).collect();
     let routes = netlink.routes(RouteFilter { protocol: Some(ROUTE_PROTOCOL) })?.into_iter();
     let hosts = routes.filter(|route| route.destination.prefix_len() == route.destination.max_prefix_len());
+    // A route with a gateway is for a floating address.
+    let hosts = hosts.filter(|route| route.gateway.is_none());
     let routed = hosts.filter_map(|route| Some((route.output?, route.destination.addr())));
     let neighbours = netlink.all_neighbours()?.into_iter().map(|(index, neighbour)| (index, neighbour.address));
     let held = neighbours.chain(routed).filter_map(|(index, address)| Some((address, links.get(&index)?.clone())));

@@ -70,6 +70,15 @@ pub(super) fn enable_ipv6(name: &str) -> Result<bool> {
     sysctl::write(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")
 }
 
+/// A floating address is often added with a prefix length such as /24. The pod then resolves that subnet with ARP.
+///
+/// # Errors
+/// A sysctl cannot be written.
+pub(super) fn enable_proxy_arp(name: &str) -> Result<bool> {
+    let delay = sysctl::write(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
+    Ok(sysctl::write(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")? || delay)
+}
+
 /// Whether IPv6 is enabled on an interface.
 pub(super) fn is_ipv6_enabled(name: &str) -> bool {
     sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|disabled| disabled.trim() == "0")

@@ -112,7 +112,11 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         Request::Leave { reply, .. } => drop(reply.send(Err(LeaveError { addresses: owned, reason: reason() }))),
         Request::Write { reply, .. } => drop(reply.send(Err(StoreError::Busy))),
         Request::Handover(handover) => drop(handover.lent.send(Err(LeaseError::Storage(reason())))),
-        request @ (Request::Input(_) | Request::CatchUp { .. } | Request::Above(_) | Request::SmallBlockPeers(_)) => {
+        request @ (Request::Input(_)
+        | Request::CatchUp { .. }
+        | Request::Above(_)
+        | Request::SmallBlockPeers(_)
+        | Request::Withhold(..)) => {
             return Some(request);
         }
     }

@@ -11,12 +11,13 @@ mod tests;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use ipnet::Ipv4Net;
 use meshwork_ipam::{
     Effect, Input, Ipam, Lease, LeaseError, LeaseRequest, Leases, LeaveError, Ownership, Prefixes6, RemovalError,
     Status,
@@ -91,11 +92,23 @@ impl View {
     }
 }
 
+/// The allocator's answer to [`Allocator::withhold`]. A change is announced like one of the [`View`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Withheld {
+    /// The number of the latest request.
+    pub(crate) request: u64,
+    /// Its addresses that this node owns and has not leased.
+    pub(crate) unused: BTreeSet<Ipv4Addr>,
+    /// The prefixes of all pools.
+    pub(crate) pools: Vec<Ipv4Net>,
+}
+
 /// A handle to the thread.
 #[derive(Clone)]
 pub struct Allocator {
     requests: SyncSender<Request>,
     view: Arc<ArcSwap<View>>,
+    withheld: Arc<ArcSwap<Withheld>>,
     store: Store,
 }
 
@@ -123,8 +136,9 @@ impl Allocator {
             Err(error) => tracing::error!(%error, "failed to read the IPAM voters; counting the block owners instead"),
         }
         let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view));
+        let withheld = worker.shared_withheld();
         std::thread::Builder::new().name("allocator".into()).spawn(move || worker.run(&receiver))?;
-        Ok(Self { requests, view, store })
+        Ok(Self { requests, view, withheld, store })
     }
 
     /// The current snapshot.
@@ -151,6 +165,15 @@ impl Allocator {
     /// Sets the peers that accept ring entries of any size. Returns false if the queue is full.
     pub(crate) fn set_small_block_peers(&self, peers: BTreeSet<PeerId>) -> bool {
         self.requests.try_send(Request::SmallBlockPeers(peers)).is_ok()
+    }
+
+    /// Replaces the addresses that must not be leased. Returns false if the queue is full.
+    pub(crate) fn withhold(&self, number: u64, addresses: BTreeSet<Ipv4Addr>) -> bool {
+        self.requests.try_send(Request::Withhold(number, addresses)).is_ok()
+    }
+
+    pub(crate) fn withheld(&self) -> Arc<Withheld> {
+        self.withheld.load_full()
     }
 
     /// Leases an address, waiting up to the timeout for free space or a ring.

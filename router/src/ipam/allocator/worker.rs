@@ -4,6 +4,7 @@
 //! ownership.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handover::{Handover, Outcome, reject_waiting};
 use super::liveness::{LivenessMarker, RENEW_INTERVAL};
-use super::{AddressEvent, StoreError, View};
+use super::{AddressEvent, StoreError, View, Withheld};
 use crate::store::{Update, WriteReply};
 
 /// Building a view visits the whole ring, so up to this many queued inputs without a local effect share one.
@@ -39,6 +40,7 @@ pub(super) enum Request {
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     SmallBlockPeers(BTreeSet<PeerId>),
+    Withhold(u64, BTreeSet<Ipv4Addr>),
     Write { update: Update, reply: WriteReply },
     Handover(Handover),
 }
@@ -57,6 +59,7 @@ pub(super) struct Worker {
     liveness: LivenessMarker,
     events: mpsc::UnboundedSender<AddressEvent>,
     view: Arc<ArcSwap<View>>,
+    withheld: Arc<ArcSwap<Withheld>>,
     replies: BTreeMap<u64, Reply>,
     next_token: u64,
     /// Why the latest write failed, if it did.
@@ -79,6 +82,10 @@ pub(super) fn view(ipam: &Ipam) -> View {
     }
 }
 
+fn withheld(ipam: &Ipam, request: u64) -> Withheld {
+    Withheld { request, unused: ipam.withheld(), pools: ipam.pool_prefixes().collect() }
+}
+
 impl Worker {
     pub(super) fn new(
         ipam: Ipam,
@@ -88,6 +95,7 @@ impl Worker {
         view: Arc<ArcSwap<View>>,
     ) -> Self {
         Self {
+            withheld: Arc::new(ArcSwap::from_pointee(withheld(&ipam, 0))),
             ipam,
             state,
             liveness,
@@ -99,6 +107,10 @@ impl Worker {
             inputs_since_view: 0,
             next_voters_save: Instant::now(),
         }
+    }
+
+    pub(super) fn shared_withheld(&self) -> Arc<ArcSwap<Withheld>> {
+        Arc::clone(&self.withheld)
     }
 
     /// Runs until every handle is gone.
@@ -206,6 +218,11 @@ impl Worker {
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
             Request::Above(incarnation) => self.go_on_above(incarnation),
             Request::SmallBlockPeers(peers) => self.ipam.set_small_block_peers(peers),
+            Request::Withhold(number, addresses) => {
+                self.ipam.withhold(addresses);
+                self.withheld.store(Arc::new(withheld(&self.ipam, number)));
+                self.send_event(AddressEvent::ViewChanged { leases: Vec::new() });
+            }
             Request::Write { update, reply } => {
                 // The caller may be gone.
                 let _ = reply.send(self.record(|state| update.commit(state)).map_err(StoreError::from));
@@ -305,7 +322,9 @@ impl Worker {
         let same = new.status == old.status
             && (&new.ownership, &new.prefixes6, &new.quarantined) == (&old.ownership, &old.prefixes6, &old.quarantined)
             && new.abroad == old.abroad;
-        if !leases.is_empty() || !same {
+        let withheld = withheld(&self.ipam, self.withheld.load().request);
+        if !leases.is_empty() || !same || withheld != **self.withheld.load() {
+            self.withheld.store(Arc::new(withheld));
             self.view.store(Arc::new(new));
             self.send_event(AddressEvent::ViewChanged { leases });
         }

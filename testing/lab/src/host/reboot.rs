@@ -46,7 +46,8 @@ impl Lab {
         for namespace in namespaces {
             netns::remove(&namespace)?;
         }
-        let files = ["meshd.sock.alive", "meshd.sock.links", PID_FILE].map(|name| host.directory().join(name));
+        let files = ["meshd.sock.alive", "meshd.sock.floating", "meshd.sock.links", PID_FILE]
+            .map(|name| host.directory().join(name));
         for runtime in files.into_iter().chain([host.socket()]) {
             match fs::remove_file(&runtime) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -10,6 +10,7 @@ mod encrypted_path;
 mod expose;
 mod fail_closed;
 mod firewalls;
+mod floating;
 mod health;
 mod host_network;
 mod missing_offloads;
