@@ -83,7 +83,7 @@ fn unsafe_faults_stay_confined_and_converge_to_one_owner() {
 /// Claims split blocks below their ordinary minimum size only in a range larger than /18.
 #[test]
 fn claims_of_single_addresses_in_a_large_range_cause_no_duplicate() {
-    let count = schedules().div_ceil(50);
+    let count = schedules().div_ceil(20);
     let generate = |seed| Schedule { range: "10.9.0.0/17", ..Schedule::generate(FaultModel::Safe, seed, 500) };
     assert_eq!(run_generated(count, generate).duplicates, 0);
 }

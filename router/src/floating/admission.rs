@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use meshwork_api::model::{API_VERSION, FloatingAddress, FloatingAddresses, FloatingPod};
-use meshwork_ipam::Leases;
+use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::Pods;
 
 use super::record::{Declarer, MAX_DECLARED, MAX_PODS, Scope};
 use super::{Declaration, Floating};
-use crate::ipam::allocator::View;
+use crate::ipam::allocator::{Allocator, View};
 use crate::ipam::holders::describe_holder;
 use crate::ipam::owners::Owners;
 use crate::ipam::small_blocks::older_member;
@@ -141,8 +141,8 @@ impl Floating {
     }
 
     /// Why local pods cannot use the addresses that they declared.
-    pub(crate) fn faults(&self, context: Context<'_>) -> BTreeSet<String> {
-        let of_pod = |pod| self.readiness(context, pod).and_then(|()| self.check_pools(context.leases, pod)).err();
+    pub(crate) fn faults(&self, context: Context<'_>, allocator: &Allocator) -> BTreeSet<String> {
+        let of_pod = |pod| self.readiness(context, pod).and_then(|()| check_pools(allocator, pod)).err();
         let errors = self.state.local.committed().filter_map(of_pod).chain(self.socket_error.clone());
         errors.map(|error| error.to_string()).collect()
     }
@@ -168,6 +168,15 @@ impl Floating {
         };
         FloatingAddresses { api: API_VERSION, addresses: table.declared().map(describe).collect() }
     }
+}
+
+/// Pools can be isolated, so a pod must not use an address of another pool.
+pub(super) fn check_pools(allocator: &Allocator, pod: &Declaration) -> Result<(), FloatingError> {
+    let own = allocator.view().leases.get(&pod.key).and_then(Lease::ipv4).ok_or(FloatingError::NoIpv4)?;
+    let withheld = allocator.withheld();
+    let pool = |address: &Ipv4Addr| withheld.pools.iter().position(|pool| pool.contains(address));
+    let foreign = pod.addresses.iter().find(|address| pool(address) != pool(&own));
+    foreign.map_or(Ok(()), |address| Err(FloatingError::OtherPool(*address)))
 }
 
 fn own_scope(mesh: &Mesh, namespace: &str) -> Scope {

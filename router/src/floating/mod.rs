@@ -17,14 +17,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 
+use self::admission::check_pools;
 pub(crate) use self::admission::{Context, FloatingError};
 use self::arp::Prober;
 pub(crate) use self::local::Declaration;
@@ -34,7 +33,7 @@ pub(crate) use self::saved::saved_addresses;
 use self::saved::{Files, State};
 use self::table::Assignment;
 use crate::datapath::pods::{LocalPods, host_interface};
-use crate::ipam::allocator::{Allocator, Withheld};
+use crate::ipam::allocator::Allocator;
 use crate::ipam::owners::Owners;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
@@ -48,8 +47,6 @@ pub(crate) struct Floating {
     /// The addresses that the allocator was last told to withhold, and the number of that request.
     requested: Option<BTreeSet<Ipv4Addr>>,
     request_number: u64,
-    /// The allocator's latest answer.
-    withheld: Arc<Withheld>,
     published: BTreeMap<Ipv4Addr, Entry>,
     assignments: BTreeMap<Ipv4Addr, Assignment>,
     prober: Option<Prober>,
@@ -73,7 +70,6 @@ impl Floating {
             is_dirty: true,
             requested: None,
             request_number: 0,
-            withheld: Arc::default(),
             published: BTreeMap::new(),
             assignments: BTreeMap::new(),
             prober: None,
@@ -107,23 +103,15 @@ impl Floating {
     }
 
     /// Replaces the declaration of a pod that now has its lease.
-    pub(crate) fn commit(&mut self, leases: &Leases, declaration: Declaration) -> Result<(), FloatingError> {
+    pub(crate) fn commit(&mut self, allocator: &Allocator, declaration: Declaration) -> Result<(), FloatingError> {
         if !declaration.addresses.is_empty() {
-            self.check_pools(leases, &declaration)?;
+            check_pools(allocator, &declaration)?;
         } else if self.state.local.all().all(|other| other.key != declaration.key) {
             return Ok(());
         }
         self.state.local.commit(declaration);
         self.is_dirty = true;
         Ok(())
-    }
-
-    /// Pools can be isolated by address, so a pod must not use an address of another pool.
-    fn check_pools(&self, leases: &Leases, declaration: &Declaration) -> Result<(), FloatingError> {
-        let own = leases.get(&declaration.key).and_then(Lease::ipv4).ok_or(FloatingError::NoIpv4)?;
-        let pool = |address: &Ipv4Addr| self.withheld.pools.iter().position(|pool| pool.contains(address));
-        let foreign = declaration.addresses.iter().find(|address| pool(address) != pool(&own));
-        foreign.map_or(Ok(()), |address| Err(FloatingError::OtherPool(*address)))
     }
 
     fn open_prober(&mut self) -> Result<(), FloatingError> {
@@ -162,7 +150,7 @@ impl Floating {
         let view = allocator.view();
         let may_hold = |pod: &&Declaration| {
             let is_running = pods.is_confirmed(&host_interface(&pod.key)) && !view.quarantined.contains_key(&pod.key);
-            is_running && self.check_pools(&view.leases, pod).is_ok()
+            is_running && check_pools(allocator, pod).is_ok()
         };
         let pods = self.state.local.committed().filter(may_hold);
         let targets = pods.flat_map(|pod| pod.addresses.iter().map(|address| (pod.key.clone(), *address))).collect();
@@ -181,7 +169,6 @@ impl Floating {
     ) -> BTreeSet<PeerId> {
         let mut changed = BTreeSet::new();
         if std::mem::take(&mut self.is_dirty) || self.next_expiry().is_some_and(|at| at <= now) {
-            self.withheld = allocator.withheld();
             self.state.local.prune(now, &allocator.view().leases);
             let entries = self.own_entries(mesh, allocator);
             self.state.table.prune(|node| node == mesh.me() || mesh.record(node).is_some());
@@ -199,13 +186,13 @@ impl Floating {
         let (me, range, cluster) = (mesh.me(), mesh.config().range4, &mesh.config().cluster);
         let (mut entries, table) = (self.state.local.entries(), &mut self.state.table);
         table.replace(me, range, cluster, entries.clone());
-        let wanted = table.declared_in(range);
+        let (wanted, withheld) = (table.declared_in(range), allocator.withheld());
         // An answer to an earlier request holds only for addresses that every request since has named.
         let is_first = self.requested.is_none();
-        let is_answered = self.withheld.request == self.request_number && self.requested.as_ref() == Some(&wanted);
+        let is_answered = withheld.request == self.request_number && self.requested.as_ref() == Some(&wanted);
         let is_reserved =
             |address| self.published.get(address).is_some_and(|entry: &Entry| entry.reserved_for.is_some());
-        for address in self.withheld.unused.intersection(&wanted) {
+        for address in withheld.unused.intersection(&wanted) {
             if is_first || is_answered || is_reserved(address) {
                 entries.entry(*address).or_default().reserved_for = table.choose_scope(*address, range);
             }

@@ -1,4 +1,5 @@
 use meshwork_api::model::DEFAULT_RANGE4;
+use meshwork_ipam::Leases;
 
 use super::local::Local;
 use super::record::{Declarer, Scope};

@@ -150,7 +150,7 @@ impl NodeHandle {
         fn floating_readiness(new: Declaration) -> Result<(), FloatingError> =
             node.floating.readiness(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()), &new);
         fn commit_floating(new: Declaration) -> Result<(), FloatingError> =
-            node.floating.commit(&node.io.allocator.view().leases, new);
+            node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
         fn health() -> ProbeReport = node.health.report();

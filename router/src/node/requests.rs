@@ -121,7 +121,8 @@ impl Node {
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         let view = self.io.allocator.view();
         reasons.extend(ipam::small_blocks::fault(&self.mesh, &view));
-        reasons.extend(self.floating.faults(floating::Context::new(&self.mesh, &self.owners, &view)));
+        reasons
+            .extend(self.floating.faults(floating::Context::new(&self.mesh, &self.owners, &view), &self.io.allocator));
         reasons
     }
 

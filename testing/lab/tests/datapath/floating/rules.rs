@@ -51,7 +51,7 @@ fn only_the_declaring_pod_that_has_the_address_uses_it() {
     for pod in [&a, &b, &c] {
         pod.ip_address("add");
         pod.wait_until_serving(&[&near, &far]);
-        assert!(can_send_from_floating(pod, &near) && can_send_from_floating(pod, &far));
+        wait_until("packets from the address", || [&near, &far].iter().all(|to| can_send_from_floating(pod, to)));
     }
     assert!(!can_send_from_floating(&a, &near), "another pod took the address later");
     c.ip_address("del");
@@ -122,14 +122,15 @@ fn policy_counts_the_address_as_its_holders_over_vxlan() {
     let _controllers = [one, two].map(|host| host.start_policy_controller(&flags).unwrap());
     let web = ["--namespace", "shop", "--label", "role=web"];
     let server = Server::attach(two, "lb", &[&web[..], &["--floating-ip", &FLOATING.to_string()]].concat()).unwrap();
-    let (friend, stranger) = (Server::attach(one, "friend", &web).unwrap(), Server::attach(one, "other", &[]).unwrap());
+    let friend = Server::attach(one, "friend", &web).unwrap();
+    let stranger = Server::attach(one, "stranger", &["--namespace", "shop", "--label", "role=other"]).unwrap();
     for host in [one, two] {
         wait_until("VXLAN", || host.get::<Paths>("/v1/paths").unwrap().paths[0].kind == PathKind::Vxlan);
     }
 
     server.ip_address("add");
     server.wait_until_serving(&[&friend]);
-    wait_until("the holder's policy for the address", || !server.serves(&stranger) && server.serves(&friend));
+    wait_until("the holder's policy for the address", || !stranger.reaches(FLOATING) && friend.reaches(FLOATING));
     wait_until("the holder's labels for the address", || can_send_from_floating(&server, &friend));
     let rules = one.exec(["nft", "list", "chain", "inet", "meshwork", "clear_inside"]).unwrap();
     assert!(rules.contains(&format!("ip saddr {FLOATING} ether saddr !=")), "{rules}");
@@ -144,8 +145,9 @@ fn policy_counts_the_address_as_its_holders_over_vxlan() {
         request.and_then(|(_, from)| receiver.send_to(b"y", from)).and_then(|_| sender.recv(&mut [0; 8])).is_ok()
     };
     wait_until("an established flow", echoes);
-    allow("nobody");
+    allow("other");
     wait_until("the end of that flow", || !echoes());
+    server.wait_until_serving(&[&stranger]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use meshwork_api::dns::DnsRecords;
@@ -300,4 +301,44 @@ const REDEEM: &str = r#"printf '0123456789abcdef%s' "$1" | meshd redeem-token | 
 fn mixed_token(lab: &Lab) -> String {
     let addresses = [3, 1].map(|host| lab.host(host).underlay()[0].to_string()).join(",");
     lab.host(1).meshctl(&["token", "create", "--address", &addresses]).unwrap()
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn single_and_floating_addresses_wait_for_the_last_released_node() {
+    let (installations, builder) = Installations::lab("mixedfixed", 3);
+    [1, 2].into_iter().for_each(|host| installations.upgrade(host));
+    let lab = builder.up().unwrap();
+    let pods = [1, 2, 3].map(|host| lab.host(host).pod("pod").unwrap());
+    let attach = |name: &str, flag: &str, address: &str| {
+        let netns = lab.host(2).sandbox(name).netns;
+        let netns_name = netns.file_name().unwrap().to_str().unwrap();
+        assert!(netns.exists() || Command::new("ip").args(["netns", "add", netns_name]).status().unwrap().success());
+        lab.host(2).meshctl(&["attach", netns_name, flag, address])
+    };
+    let wait_for_replies = |address: &str| {
+        wait_until("a reply on h3", || pods[2].ping(address.parse().unwrap()), |replies| replies.received == 1);
+    };
+    // The first address is in a free block, and the others are next to the seed's own.
+    attach("alone", "--ip", "10.32.9.9").unwrap();
+    wait_for_replies("10.32.9.9");
+    let later = [("beside", "--ip", "10.32.0.9"), ("floating", "--floating-ip", "10.32.0.10")];
+    for (name, flag, address) in later {
+        let refused = attach(name, flag, address).unwrap_err().to_string();
+        assert!(refused.contains("older release"), "{refused}");
+    }
+    assert_working(&lab, &pods);
+
+    installations.upgrade(3);
+    lab.host(3).restart().unwrap();
+    for (name, flag, address) in later {
+        wait_until("an attachment", || attach(name, flag, address), |_| true);
+    }
+    wait_for_replies("10.32.0.9");
+
+    installations.install(3, released("meshd"));
+    lab.host(3).restart().unwrap();
+    let warns = |status: &Status| status.reasons.iter().any(|reason| reason.contains("a fixed address split off"));
+    wait_until("a warning about the downgraded node", || lab.host(2).get("/v1/status"), warns);
+    wait_for_replies("10.32.9.9");
 }
