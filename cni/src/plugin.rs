@@ -62,9 +62,10 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
     pod_options::reject_mac(config, &attachment)?;
     // Validate all input before creating anything.
     let previous = CniResult::previous(config)?.unwrap_or_default();
+    let address = pod_options::address(config, &attachment)?;
     let request = AttachRequest {
-        address: pod_options::address(config, &attachment)?,
-        claim: config.arguments.claims(),
+        address,
+        claim: config.arguments.claims(address.is_some()),
         pool: pod_options::pool(config)?,
         routes: pod_options::routes(config)?,
         netns: attachment.netns.ok_or_else(missing_netns)?,

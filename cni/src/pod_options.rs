@@ -70,9 +70,9 @@ impl Arguments {
         self.sections().filter_map(|section| section.labels.clone()).flat_map(Labels::into_map).collect()
     }
 
-    /// Whether the pod already owns the requested address, on this or another node.
-    pub(crate) fn claims(&self) -> bool {
-        self.sections().any(|section| section.claim == Some(true))
+    /// Whether a requested address may come from another node's blocks. That is the default.
+    pub(crate) fn claims(&self, has_address: bool) -> bool {
+        self.sections().filter_map(|section| section.claim).max().unwrap_or(has_address)
     }
 
     fn sections(&self) -> impl Iterator<Item = &Section> {
@@ -213,9 +213,10 @@ mod tests {
         let by_environment = Attachment { requested: vec!["10.32.0.9".parse().unwrap()], ..attachment() };
         assert_eq!(address(&config(""), &by_environment).unwrap(), requested);
         assert_eq!(address(&config(""), &attachment()).unwrap(), None);
-        let claims = |keys: &str| config(keys).arguments.claims();
+        let claims = |keys: &str| config(keys).arguments.claims(true);
         assert!(claims(r#","args":{"meshwork":{"ips":["10.32.0.9"],"claim":true}}"#));
-        assert!(!claims(r#","args":{"cni":{"ips":["10.32.0.9"],"claim":false}}"#) && !claims(""));
+        assert!(!claims(r#","args":{"cni":{"ips":["10.32.0.9"],"claim":false}}"#));
+        assert!(claims("") && !config("").arguments.claims(false));
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub enum Init {
     Elect,
 }
 
-/// Limits the ring to 16,384 blocks.
+/// Divides the range into at most 16,384 ordinary blocks. Claims can split those down to single addresses.
 const MAX_BLOCKS_LOG2: u8 = 14;
 
 /// The prefix length of the smallest usable IPv4 range.

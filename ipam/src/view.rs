@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
 
 use crate::alloc::space::AddressSpace;
@@ -64,10 +65,15 @@ impl View<'_> {
         self.peers.range_of(peer).is_some_and(|range| range != self.config.range4)
     }
 
-    /// Whether blocks below the ordinary minimum size may move. An older release would ignore their entries.
+    /// Whether blocks below the ordinary minimum size may be created. An older release would ignore their entries.
     pub(crate) fn allows_small_blocks(&self) -> bool {
         let is_exempt = |peer: PeerId| peer == self.me || self.has_other_range(peer) || self.peers.is_gone(peer);
         self.peers.members().keys().all(|peer| self.peers.accepts_small_blocks(*peer) || is_exempt(*peer))
+    }
+
+    /// Whether an older release must not get a block, because it would ignore its entry or lease a withheld address.
+    pub(crate) fn needs_upgraded_owner(&self, block: Ipv4Net) -> bool {
+        block.prefix_len() > self.config.max_prefix_len() || self.space.withholds_any(block)
     }
 
     /// Whether gossip shows that a peer has drained and owns nothing.

@@ -87,6 +87,10 @@ impl AddressSpace {
         self.withheld = addresses;
     }
 
+    pub(crate) fn withholds_any(&self, block: Ipv4Net) -> bool {
+        self.withheld.range(block.network()..=block.broadcast()).next().is_some()
+    }
+
     /// The withheld addresses that would otherwise be free on this node.
     pub(crate) fn unused_withheld<'a>(&'a self, ring: &'a RingState) -> impl Iterator<Item = Ipv4Addr> + 'a {
         self.withheld.iter().copied().filter(move |address| {

@@ -259,7 +259,11 @@ impl Ipam {
         self.on_transfer_events(write.closed.into_iter().map(TransferEvent::Closed));
         // A full node passes blocks on, but other nodes cannot rely on a write that no witness stores.
         let passes_on = write.is_replicated && self.snapshot.spare_capacity() == 0;
-        let recipient = passes_on.then(|| self.donor.best_recipient(view!(self))).flatten().unwrap_or(self.me);
+        let best_recipient = || {
+            let view = view!(self);
+            self.donor.best_recipient(view, view.ring.blocks_of(peer).any(|block| view.needs_upgraded_owner(block)))
+        };
+        let recipient = passes_on.then(best_recipient).flatten().unwrap_or(self.me);
         let gained = self.accept_or_decline(write.offers, recipient == self.me, out);
         self.removals.on_reclaimed(peer, gained);
         if !out.has_changes() {

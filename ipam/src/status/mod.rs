@@ -98,6 +98,7 @@ impl<'a> Diagnostics<'a> {
     pub(crate) fn drain_blocker(&self, view: &View<'_>, donor: &Donor) -> Option<LeaveError> {
         let addresses = view.ring.owned();
         let pods = view.snapshot.leases.values().filter(|lease| !lease.is_node()).count();
+        let upgraded = || view.ring.blocks_of(view.me).any(|block| view.needs_upgraded_owner(block));
         let reason = if addresses == 0 && view.snapshot.record().is_none_or(|record| record.given.is_empty()) {
             return None;
         } else if !view.confirmed {
@@ -106,10 +107,12 @@ impl<'a> Diagnostics<'a> {
             reason
         } else if pods > 0 {
             format!("{pods} pod(s) on this node still have leases; stop them or move them to other nodes")
-        } else if donor.best_recipient(view).is_some() {
+        } else if donor.best_recipient(view, upgraded()).is_some() {
             "the recipients have not confirmed the transfers yet".to_owned()
         } else if donor.backoff_end(view.now).is_some() {
             "peers are refusing the transfers; retrying with backoff".to_owned()
+        } else if donor.best_recipient(view, false).is_some() {
+            "the other nodes run an older release and cannot take fixed or floating addresses; upgrade one".to_owned()
         } else {
             "no reachable node has the same range and room for more blocks".to_owned()
         };

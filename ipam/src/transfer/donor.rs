@@ -53,8 +53,10 @@ impl Donor {
     }
 
     /// The recipient for unsolicited blocks: the eligible peer with the least space, which balances ownership.
-    pub(crate) fn best_recipient(&self, view: &View<'_>) -> Option<PeerId> {
-        let eligible = view.peers.alive().iter().copied().filter(|peer| {
+    /// `upgraded` excludes older releases; see [`View::needs_upgraded_owner`].
+    pub(crate) fn best_recipient(&self, view: &View<'_>, upgraded: bool) -> Option<PeerId> {
+        let alive = view.peers.alive().iter().copied();
+        let eligible = alive.filter(|peer| !upgraded || view.peers.accepts_small_blocks(*peer)).filter(|peer| {
             let accepts = view.peers.is_staying(*peer) && !self.backoff.is_paused(*peer, view.now);
             accepts && view.shares_range(*peer) && view.ring.blocks_of(*peer).count() < MAX_ACCEPTED_BLOCKS
         });
@@ -108,7 +110,8 @@ fn grant(
     if wanted.within.is_some_and(|within| within.prefix_len() == 32 && !view.ring.owns(within.addr().into())) {
         return Err(Denial::NotReady);
     }
-    let block = block_for_request(view, wanted).ok_or(Denial::NoSpace)?;
+    let suits = |block: &FreeBlock| view.peers.accepts_small_blocks(peer) || !view.needs_upgraded_owner(block.prefix);
+    let block = block_for_request(view, peer, wanted).filter(suits).ok_or(Denial::NoSpace)?;
     // A joiner without a ring asks blindly. Once gossip arrives, it can find an owner with a full-sized block.
     let owns_little = view.ring.owned() < size(view.config.range4) / 2;
     if ring.is_none() && 32 - block.prefix.prefix_len() < wanted.want_log2 && owns_little {

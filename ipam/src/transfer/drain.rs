@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use meshwork_wire::Version;
+use meshwork_wire::{PeerId, Version};
 
 use crate::alloc::lease::Lease;
 use crate::effect::{Decision, Effect, LeaveError};
 use crate::transfer::donor::{Donor, donate, may_donate};
-use crate::transfer::split::largest_free_block;
+use crate::transfer::split::{FreeBlock, drainable_blocks};
 use crate::view::View;
 
 /// How long an empty node waits to be replaced as a witness, which takes a few messages.
@@ -41,8 +41,7 @@ impl Drain {
         if !leases.is_empty() && leases.values().all(Lease::is_node) {
             view.space.release(view.snapshot, view.ring, &leases.values().cloned().collect::<Vec<_>>(), out);
         } else if may_donate(view)
-            && let Some(block) = largest_free_block(view)
-            && let Some(recipient) = donor.best_recipient(view)
+            && let Some((block, recipient)) = next_transfer(view, donor)
         {
             let round = view.peers.get(recipient).map_or(0, |member| member.deed.round);
             donate(view, (recipient, round), Version::default(), block, out);
@@ -75,6 +74,13 @@ impl Drain {
     fn grace_end(&self, now: Instant) -> Option<Instant> {
         self.empty_since.map(|since| since + WITNESS_GRACE).filter(|end| now < *end)
     }
+}
+
+/// The largest free block that a peer can take, and that peer.
+fn next_transfer(view: &View<'_>, donor: &Donor) -> Option<(FreeBlock, PeerId)> {
+    let [any, upgraded] = [false, true].map(|upgraded| donor.best_recipient(view, upgraded));
+    let recipient = |block: FreeBlock| if view.needs_upgraded_owner(block.prefix) { upgraded } else { any };
+    drainable_blocks(view).into_iter().find_map(|block| Some((block, recipient(block)?)))
 }
 
 /// Whether a staying peer has this node as a witness and could choose another. If two witnesses left at once, that

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use meshwork_wire::PeerId;
 
 use crate::alloc::free_list::{Scope, Usage};
 use crate::message::BlockRequest;
@@ -25,21 +26,30 @@ pub(super) struct FreeBlock {
     pub(super) prefix: Ipv4Net,
 }
 
-pub(super) fn block_for_request(view: &View<'_>, request: &BlockRequest) -> Option<FreeBlock> {
+pub(super) fn block_for_request(view: &View<'_>, from: PeerId, request: &BlockRequest) -> Option<FreeBlock> {
     let wanted_len = 32 - request.want_log2.min(32);
     // A donor that fell below the low-water mark would request the space back, and a small range would circulate.
     let is_spare = |block: &FreeBlock| view.space.free4().free().saturating_sub(size(block.prefix)) >= LOW_WATER;
     match request.within {
         Some(within) if within.prefix_len() == 32 && view.allows_small_blocks() => claimed_block(view, within.addr()),
+        // An older member already ignores a block that has been split.
+        Some(within) if within.prefix_len() == 32 && view.peers.accepts_small_blocks(from) => {
+            let is_split = |block: &FreeBlock| block.parent.prefix_len() > view.config.max_prefix_len();
+            claimed_block(view, within.addr()).filter(is_split).or_else(|| block_within(view, within, wanted_len))
+        }
         Some(within) => block_within(view, within, wanted_len),
         None if request.urgent => common_block(view, wanted_len).or_else(|| last_block(view)),
         None => common_block(view, wanted_len).filter(is_spare),
     }
 }
 
-/// The largest free block, including pools. Fragments below the minimum size stay until the leases beside them end.
-pub(super) fn largest_free_block(view: &View<'_>) -> Option<FreeBlock> {
-    largest(&free_blocks(view, Scope::ALL, Usage::Reclaimed))
+/// The blocks that a drain can transfer, largest first and including pools. Fragments below the minimum size stay until
+/// the leases beside them end.
+pub(super) fn drainable_blocks(view: &View<'_>) -> Vec<FreeBlock> {
+    let mut blocks = free_blocks_of_any_size(view, Scope::ALL, Usage::Reclaimed);
+    blocks.retain(|block| block.prefix.prefix_len() <= view.config.max_prefix_len() || block.parent == block.prefix);
+    blocks.sort_by_key(|block| block.prefix.prefix_len());
+    blocks
 }
 
 /// A block outside pools. Fresh addresses are used first, and reclaimed ones last.

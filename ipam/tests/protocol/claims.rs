@@ -93,3 +93,36 @@ fn a_withheld_address_is_not_leased_or_claimed_but_leaves_with_a_drain() {
     mesh.nodes.iter_mut().for_each(|node| node.ipam.withhold(BTreeSet::new()));
     assert_eq!(mesh.ask(2, request(free)), Ok(free));
 }
+
+#[test]
+fn beside_an_older_member_small_blocks_and_withheld_addresses_go_only_to_upgraded_nodes() {
+    let mut mesh = mesh(4, 4);
+    let fixed = [9, 20].map(|last| Ipv4Addr::new(10, 32, 0, last));
+    for address in fixed {
+        assert_eq!(mesh.ask(1, request(address)), Ok(address));
+        mesh.release(1, &address.to_string());
+    }
+    let floating: BTreeSet<_> = (0..16).map(|second| Ipv4Addr::new(10, 32 + second, 7, 7)).collect();
+    let upgraded: BTreeSet<_> = (0..3).map(|node| mesh.id(node)).collect();
+    mesh.nodes[3].ipam.set_small_block_peers(BTreeSet::new());
+    for node in &mut mesh.nodes[..3] {
+        node.ipam.set_small_block_peers(upgraded.clone());
+        node.ipam.withhold(floating.clone());
+    }
+    let withheld = |mesh: &LosslessMesh| mesh.nodes.iter().flat_map(|node| node.ipam.withheld()).count();
+    let before = withheld(&mesh);
+    assert!(before > 0 && mesh.ask(3, request(fixed[0])).is_err());
+    assert_eq!(mesh.ask(2, request(fixed[0])), Ok(fixed[0]));
+    mesh.release(2, &fixed[0].to_string());
+    drain(&mut mesh, 1);
+    drain(&mut mesh, 0);
+    assert_eq!(withheld(&mesh), before);
+    assert!(mesh.smallest_published(3).is_none_or(|block| block.prefix_len() <= 26));
+
+    let deadline = mesh.now + Duration::from_secs(20);
+    mesh.input(2, Input::Leave { token: 0, deadline });
+    (0..20).for_each(|_| mesh.advance(Duration::from_secs(1)));
+    let blocked = mesh.left.take().unwrap().unwrap_err();
+    assert!(blocked.reason.contains("older release"), "{blocked:?}");
+    assert_eq!(withheld(&mesh), before);
+}

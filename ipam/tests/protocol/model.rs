@@ -83,9 +83,15 @@ fn unsafe_faults_stay_confined_and_converge_to_one_owner() {
 /// Claims split blocks below their ordinary minimum size only in a range larger than /18.
 #[test]
 fn claims_of_single_addresses_in_a_large_range_cause_no_duplicate() {
-    let count = schedules().div_ceil(20);
-    let generate = |seed| Schedule { range: "10.9.0.0/17", ..Schedule::generate(FaultModel::Safe, seed, 500) };
-    assert_eq!(run_generated(count, generate).duplicates, 0);
+    let run = |older| {
+        let settings = Settings { older, ..Settings::STRICT };
+        let generate =
+            |seed| Schedule { range: "10.9.0.0/17", settings, ..Schedule::generate(FaultModel::Safe, seed, 500) };
+        run_generated(schedules().div_ceil(20).max(10), generate)
+    };
+    let (upgraded, mixed) = (run(None), run(Some(1)));
+    assert_eq!((upgraded.duplicates, mixed.duplicates), (0, 0));
+    assert!(upgraded.small_transfers > 0, "no block was split: {upgraded:?}");
 }
 
 /// Random schedules rarely produce duplicates, so both sides of a partition force the same removal.

@@ -23,7 +23,8 @@ pub(super) async fn replace(path: PathBuf, content: Zeroizing<Vec<u8>>) -> io::R
     tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
 }
 
-fn replace_blocking(path: &Path, content: &[u8]) -> io::Result<()> {
+/// Like [`replace`], on the calling thread.
+pub(crate) fn replace_blocking(path: &Path, content: &[u8]) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.meshd-new"));
     // A leftover file may have another mode.

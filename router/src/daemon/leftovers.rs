@@ -13,8 +13,17 @@ use crate::flows::accounting;
 use crate::runtime_files;
 
 /// Suffixes of the files that the daemon keeps beside its control socket.
-const RUNTIME_FILES: [&str; 8] =
-    ["alive", "alive.new", "floating", "floating.new", "links", "links.new", "routes", "routes.new"];
+const RUNTIME_FILES: [&str; 9] = [
+    "alive",
+    "alive.new",
+    "floating",
+    "floating.damaged",
+    "floating.new",
+    "links",
+    "links.new",
+    "routes",
+    "routes.new",
+];
 
 /// Host-wide sysctls, with the values that the daemon sets.
 const SYSCTLS: [(&str, &str); 3] =

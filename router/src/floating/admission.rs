@@ -140,11 +140,23 @@ impl Floating {
         Some(format!("pod {} on {}", pod.describe(&scope.namespace), mesh.label(node)))
     }
 
-    /// Why local pods cannot use the addresses that they declared.
+    /// Why floating addresses that this node declares or reserves do not work everywhere.
     pub(crate) fn faults(&self, context: Context<'_>, allocator: &Allocator) -> BTreeSet<String> {
         let of_pod = |pod| self.readiness(context, pod).and_then(|()| check_pools(allocator, pod)).err();
         let errors = self.state.local.committed().filter_map(of_pod).chain(self.socket_error.clone());
-        errors.map(|error| error.to_string()).collect()
+        let unpublished = self.unpublished.first().map(|address| {
+            format!(
+                "cannot publish {} floating address(es), such as {address}: this node's gossip entries are at their size \
+                 limit; run fewer pods on it, or declare fewer addresses in its blocks",
+                self.unpublished.len()
+            )
+        });
+        let declared = self.state.local.committed().find_map(|pod| pod.addresses.first());
+        let unreachable = declared.and_then(|address| {
+            let peer = context.mesh.label(older_member(context.mesh)?);
+            Some(format!("{peer} runs an older release and cannot reach the floating address {address}; upgrade it"))
+        });
+        errors.map(|error| error.to_string()).chain(unpublished).chain(unreachable).chain(self.files.faults()).collect()
     }
 
     /// `GET /v1/floating`
@@ -175,7 +187,11 @@ pub(super) fn check_pools(allocator: &Allocator, pod: &Declaration) -> Result<()
     let own = allocator.view().leases.get(&pod.key).and_then(Lease::ipv4).ok_or(FloatingError::NoIpv4)?;
     let withheld = allocator.withheld();
     let pool = |address: &Ipv4Addr| withheld.pools.iter().position(|pool| pool.contains(address));
-    let foreign = pod.addresses.iter().find(|address| pool(address) != pool(&own));
+    // A pod that is older than an isolated pool is no member, even with an address inside it.
+    let isolated = allocator.local_pools();
+    let crosses_isolation =
+        |address: &Ipv4Addr| isolated.iter().any(|of| of.cidr.contains(address) != of.members.contains_key(&pod.key));
+    let foreign = pod.addresses.iter().find(|address| pool(address) != pool(&own) || crosses_isolation(address));
     foreign.map_or(Ok(()), |address| Err(FloatingError::OtherPool(*address)))
 }
 

@@ -8,6 +8,7 @@
 mod admission;
 mod arp;
 pub(crate) mod fuzzing;
+mod holders;
 mod local;
 mod record;
 mod saved;
@@ -26,6 +27,7 @@ use meshwork_wire::record::PodKey;
 use self::admission::check_pools;
 pub(crate) use self::admission::{Context, FloatingError};
 use self::arp::Prober;
+pub(crate) use self::holders::Holders;
 pub(crate) use self::local::Declaration;
 use self::record::Entry;
 pub(crate) use self::record::FloatingEntries;
@@ -35,6 +37,7 @@ use self::table::Assignment;
 use crate::datapath::pods::{LocalPods, host_interface};
 use crate::ipam::allocator::Allocator;
 use crate::ipam::owners::Owners;
+use crate::ipam::publisher::POD_QUOTA;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 /// The longest time until a node notices that a pod has taken an address.
@@ -48,6 +51,8 @@ pub(crate) struct Floating {
     requested: Option<BTreeSet<Ipv4Addr>>,
     request_number: u64,
     published: BTreeMap<Ipv4Addr, Entry>,
+    /// The addresses whose declarations or reservations do not fit in gossip.
+    unpublished: BTreeSet<Ipv4Addr>,
     assignments: BTreeMap<Ipv4Addr, Assignment>,
     prober: Option<Prober>,
     socket_error: Option<FloatingError>,
@@ -61,7 +66,7 @@ impl OwnedStore for FloatingEntries {
 impl Floating {
     /// Continues with the state of the previous process.
     pub(crate) fn new(now: Instant, mesh: &Mesh) -> Self {
-        let files = Files::new(mesh.config());
+        let mut files = Files::new(mesh.config());
         let mut state = files.load();
         state.table.retain_nodes(|node| node == mesh.me() || mesh.remembered().contains_key(&node));
         Self {
@@ -71,6 +76,7 @@ impl Floating {
             requested: None,
             request_number: 0,
             published: BTreeMap::new(),
+            unpublished: BTreeSet::new(),
             assignments: BTreeMap::new(),
             prober: None,
             socket_error: None,
@@ -192,11 +198,13 @@ impl Floating {
         let is_answered = withheld.request == self.request_number && self.requested.as_ref() == Some(&wanted);
         let is_reserved =
             |address| self.published.get(address).is_some_and(|entry: &Entry| entry.reserved_for.is_some());
-        for address in withheld.unused.intersection(&wanted) {
-            if is_first || is_answered || is_reserved(address) {
-                entries.entry(*address).or_default().reserved_for = table.choose_scope(*address, range);
-            }
+        let unused = withheld.unused.intersection(&wanted);
+        let unused = unused.filter(|address| is_first || is_answered || is_reserved(*address));
+        let (reservations, over_budget) = table.choose_reservations(unused.copied(), range);
+        for (address, scope) in reservations {
+            entries.entry(address).or_default().reserved_for = Some(scope);
         }
+        self.unpublished = over_budget;
         table.replace(me, range, cluster, entries.clone());
         if self.requested.as_ref() != Some(&wanted) {
             if allocator.withhold(self.request_number + 1, wanted.clone()) {
@@ -212,12 +220,26 @@ impl Floating {
         for address in self.published.keys().filter(|address| !entries.contains_key(*address)) {
             mesh.remove::<FloatingEntries>(now, address);
         }
-        for (address, entry) in &entries {
-            if let Err(error) = mesh.put::<FloatingEntries>(now, address, entry) {
-                tracing::error!(%address, %error, "failed to publish a floating address; run fewer pods on this node");
+        self.published.retain(|address, _| entries.contains_key(address));
+        for (address, entry) in entries {
+            // Like pods, new entries leave the end of the gossip limit to the ring.
+            let has_room = mesh.gossip().own_bytes() <= POD_QUOTA;
+            let is_new = self.published.get(&address).is_none_or(|old| entry.extends(old));
+            if (has_room || !is_new) && mesh.put::<FloatingEntries>(now, &address, &entry).is_ok() {
+                self.published.insert(address, entry);
+            } else {
+                self.unpublished.insert(address);
+                // A reservation that has ended must not stay in force.
+                if self
+                    .published
+                    .get(&address)
+                    .is_some_and(|old| old.reserved_for.is_some() && old.reserved_for != entry.reserved_for)
+                {
+                    mesh.remove::<FloatingEntries>(now, &address);
+                    self.published.remove(&address);
+                }
             }
         }
-        self.published = entries;
     }
 
     fn assign(&mut self, mesh: &Mesh) -> BTreeSet<PeerId> {
@@ -254,16 +276,8 @@ impl Floating {
         holders
     }
 
-    /// Adds the addresses that peers hold to their prefixes.
-    pub(crate) fn add_remote(
-        &self,
-        me: PeerId,
-        mut peers: BTreeMap<PeerId, BTreeSet<IpNet>>,
-    ) -> BTreeMap<PeerId, BTreeSet<IpNet>> {
-        for (address, assigned) in self.held().filter(|(_, assigned)| assigned.node != me) {
-            peers.entry(assigned.node).or_default().insert(address.into());
-        }
-        peers
+    pub(crate) fn holders(&self) -> Holders {
+        Holders(self.held().map(|(address, assigned)| (address, assigned.node)).collect())
     }
 
     /// This node's prefixes with the addresses that it holds, and without those that peers hold.

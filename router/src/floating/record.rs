@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
 use meshwork_wire::record::{PodKey, Store, StoreId};
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,12 @@ pub(super) const MAX_PODS: usize = 8;
 
 /// The most entries that are read from one node: its declarations and its reservations for other nodes.
 pub(super) const MAX_ENTRIES: usize = 512;
+
+/// The longest name in an entry, in bytes. The API has the same limit.
+pub(super) const MAX_TEXT: usize = 512;
+
+/// The most gossip bytes that a node spends on reservations, since other nodes decide their number and size.
+pub(super) const MAX_RESERVED_BYTES: usize = MAX_ORIGIN / 4;
 
 /// One entry per address that a node declares or reserves. Older releases relay it unread.
 pub(crate) struct FloatingEntries;
@@ -50,6 +57,27 @@ pub(super) struct Scope {
     pub(super) range: Ipv4Net,
     pub(super) cluster: String,
     pub(super) namespace: String,
+}
+
+impl Entry {
+    pub(super) fn has_valid_names(&self) -> bool {
+        let of_pods = self.pods.iter().flat_map(|pod| [&pod.name, &pod.key.sandbox, &pod.key.interface]);
+        let of_scope = self.reserved_for.iter().flat_map(|scope| [&scope.cluster, &scope.namespace]);
+        of_pods.chain(of_scope).chain([&self.namespace]).all(|text| text.len() <= MAX_TEXT)
+    }
+
+    /// Whether this adds a pod or a reservation to `old`. A failover does neither.
+    pub(super) fn extends(&self, old: &Self) -> bool {
+        self.pods.len() > old.pods.len() || (self.reserved_for.is_some() && self.reserved_for != old.reserved_for)
+    }
+}
+
+impl Scope {
+    /// An upper bound on the gossip bytes of an entry that has only this reservation.
+    pub(super) fn cost(&self) -> usize {
+        const FIXED_FIELDS: usize = 24;
+        ENTRY_OVERHEAD + FIXED_FIELDS + self.cluster.len() + self.namespace.len()
+    }
 }
 
 impl Declarer {

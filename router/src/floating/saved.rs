@@ -1,9 +1,11 @@
 //! Passes declarations, holders and reservations to the next process.
 //!
 //! The file beside the control socket is written before anything is published. The copy in the state directory is
-//! written in the background. It keeps a node that reboots during a partition from leasing a floating address.
+//! written and synced in the background. It keeps a node that reboots during a partition from leasing a floating address.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +16,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::local::Local;
 use super::table::Table;
 use crate::config::Config;
+use crate::credentials::files::replace_blocking;
 use crate::runtime_files;
 
 const FILE_NAME: &str = "floating";
@@ -45,29 +48,51 @@ pub(super) struct Files {
     saved: Vec<u8>,
     is_durable_outdated: bool,
     writing: Option<JoinHandle<()>>,
+    /// The unreadable files that were set aside, by this process or an earlier one.
+    damaged: Vec<PathBuf>,
 }
 
 impl Files {
     pub(super) fn new(config: &Config) -> Self {
-        let (runtime, durable) = (runtime_files::beside(&config.socket, FILE_NAME), config.state_dir.join(FILE_NAME));
-        Self { runtime, durable, saved: Vec::new(), is_durable_outdated: false, writing: None }
+        Self::at(runtime_files::beside(&config.socket, FILE_NAME), config.state_dir.join(FILE_NAME))
     }
 
-    pub(super) fn load(&self) -> State {
+    pub(super) fn at(runtime: PathBuf, durable: PathBuf) -> Self {
+        Self { runtime, durable, saved: Vec::new(), is_durable_outdated: false, writing: None, damaged: Vec::new() }
+    }
+
+    /// Reads the newest readable copy. An unreadable one is renamed, so that the next save does not replace it.
+    pub(super) fn load(&mut self) -> State {
+        let aside = |path: &PathBuf| runtime_files::beside(path, "damaged");
         let read = |path: &PathBuf| {
             let state = runtime_files::read(path, MAX_FILE_BYTES);
             if state.is_none() && path.exists() {
-                tracing::error!(path = %path.display(), "cannot read the saved floating addresses; attach their pods again");
+                let renamed = fs::rename(path, aside(path));
+                tracing::error!(path = %path.display(), ?renamed, "cannot read the saved floating addresses");
             }
             state
         };
-        [&self.runtime, &self.durable].into_iter().find_map(read).unwrap_or_default()
+        let paths = [&self.runtime, &self.durable];
+        let state = paths.into_iter().find_map(read).unwrap_or_default();
+        self.damaged = paths.into_iter().map(aside).filter(|path| path.exists()).collect();
+        state
+    }
+
+    /// Reports each damaged file until it is deleted.
+    pub(super) fn faults(&self) -> impl Iterator<Item = String> {
+        self.damaged.iter().filter(|path| path.exists()).map(|path| {
+            format!(
+                "cannot read the saved floating addresses: the file is damaged and was kept as {}; attach the pods that \
+                 `meshctl floating` no longer lists again, then delete it",
+                path.display()
+            )
+        })
     }
 
     pub(super) fn save(&mut self, state: &State) {
         let encoded = frame::encode(state);
         if encoded != self.saved {
-            write(&self.runtime, state);
+            write(&self.runtime, state, runtime_files::replace);
             (self.saved, self.is_durable_outdated) = (encoded, true);
         }
     }
@@ -76,13 +101,14 @@ impl Files {
     pub(super) fn flush(&mut self, state: &State) {
         if self.writing.as_ref().is_none_or(JoinHandle::is_finished) && std::mem::take(&mut self.is_durable_outdated) {
             let (path, state) = (self.durable.clone(), state.clone());
-            self.writing = Some(spawn_blocking(move || write(&path, &state)));
+            let replace = |path: &Path, state: &State| replace_blocking(path, &frame::encode(state));
+            self.writing = Some(spawn_blocking(move || write(&path, &state, replace)));
         }
     }
 }
 
-fn write(path: &Path, state: &State) {
-    let written = if state.is_empty() { runtime_files::remove(path) } else { runtime_files::replace(path, state) };
+fn write(path: &Path, state: &State, replace: impl FnOnce(&Path, &State) -> io::Result<()>) {
+    let written = if state.is_empty() { runtime_files::remove(path) } else { replace(path, state) };
     if let Err(error) = written {
         tracing::warn!(%error, path = %path.display(), "failed to save the floating addresses; a restart may lose them");
     }

@@ -12,7 +12,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 use serde::{Deserialize, Serialize};
 
-use super::record::{Declarer, Entry, FloatingEntries, MAX_ENTRIES, MAX_PODS, Scope};
+use super::record::{Declarer, Entry, FloatingEntries, MAX_ENTRIES, MAX_PODS, MAX_RESERVED_BYTES, MAX_TEXT, Scope};
 use crate::membership::Mesh;
 
 /// How long a reservation outlasts a change of owner, so that the new owner can renew it without an outage.
@@ -64,9 +64,12 @@ impl Table {
             return is_concerned;
         }
         if let Some(record) = mesh.record(peer) {
-            entries.retain(|address, _| record.ranges.v4.contains(address));
+            let cluster = mesh.cluster_of(peer);
+            entries.retain(|address, entry| {
+                record.ranges.v4.contains(address) && entry.has_valid_names() && cluster.len() <= MAX_TEXT
+            });
             entries.values_mut().for_each(|entry| entry.pods.truncate(MAX_PODS));
-            self.replace(peer, record.ranges.v4, mesh.cluster_of(peer), entries);
+            self.replace(peer, record.ranges.v4, cluster, entries);
         }
         // A removed peer's reservations stay valid until its blocks are reclaimed.
         if !mesh.is_active(peer) {
@@ -117,6 +120,23 @@ impl Table {
     pub(super) fn choose_scope(&self, address: Ipv4Addr, range: Ipv4Net) -> Option<Scope> {
         let scopes = self.declarers(address).map(|(_, scope, _)| scope).filter(|scope| scope.range == range);
         scopes.min_by_key(|scope| Some(*scope) != self.scope(address)).cloned()
+    }
+
+    /// The reservations that fit in an owner's budget, existing ones first, and the addresses that do not.
+    pub(super) fn choose_reservations(
+        &self,
+        addresses: impl Iterator<Item = Ipv4Addr>,
+        range: Ipv4Net,
+    ) -> (Vec<(Ipv4Addr, Scope)>, BTreeSet<Ipv4Addr>) {
+        let mut chosen: Vec<_> =
+            addresses.filter_map(|address| Some((address, self.choose_scope(address, range)?))).collect();
+        chosen.sort_by_key(|(address, scope)| (self.scope(*address) != Some(scope), scope.cost()));
+        let mut bytes = 0;
+        let (fitting, rest): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(_, scope)| {
+            bytes += scope.cost();
+            bytes <= MAX_RESERVED_BYTES
+        });
+        (fitting, rest.into_iter().map(|(address, _)| address).collect())
     }
 
     pub(super) fn next_generation(&self, address: Ipv4Addr) -> u64 {

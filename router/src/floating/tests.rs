@@ -2,7 +2,7 @@ use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_ipam::Leases;
 
 use super::local::Local;
-use super::record::{Declarer, Scope};
+use super::record::{Declarer, MAX_RESERVED_BYTES, MAX_TEXT, Scope};
 use super::table::{RENEWAL_TIMEOUT, Table};
 use super::*;
 use crate::testing::{self, Fixture};
@@ -113,4 +113,55 @@ fn an_address_is_cut_out_of_its_block() {
     let rest = without("10.32.9.8/30".parse().unwrap(), ADDRESS.into());
     assert_eq!(rest, ["10.32.9.8/32", "10.32.9.10/31"].map(|text| text.parse::<IpNet>().unwrap()));
     assert_eq!(without(IpAddr::V4(ADDRESS).into(), ADDRESS.into()), []);
+}
+
+#[test]
+fn a_peers_entry_with_an_oversized_name_is_dropped() {
+    let (mut net, mut table) = (Fixture::new(&[]), Table::default());
+    let peer = net.join(2, &[]);
+    for (length, expected) in [(MAX_TEXT, 1), (MAX_TEXT + 1, 0)] {
+        net.publish::<FloatingEntries>(peer, &ADDRESS, &declaration(&"n".repeat(length), None));
+        table.reload(&net.mesh, peer);
+        assert_eq!(table.declared().count(), expected);
+    }
+}
+
+#[test]
+fn reservations_stay_within_their_budget_and_existing_ones_are_kept() {
+    let (mut table, long) = (Table::default(), "n".repeat(MAX_TEXT));
+    let scope = Scope { range: DEFAULT_RANGE4, cluster: "east".to_owned(), namespace: long.clone() };
+    put(&mut table, OWNER, Entry { reserved_for: Some(scope.clone()), ..Entry::default() });
+    put(&mut table, A, declaration(&long, Some(1)));
+    assert_eq!(holder(&mut table, Instant::now(), OWNER), Some(A));
+    let many = (1..=200).map(|last| (Ipv4Addr::new(10, 32, 0, last), declaration(&long, None)));
+    table.replace(B, DEFAULT_RANGE4, "east", many.collect());
+
+    let (chosen, rest) = table.choose_reservations(table.declared(), DEFAULT_RANGE4);
+    assert_eq!((chosen[0].0, chosen.len() + rest.len()), (ADDRESS, 201));
+    assert_eq!(chosen.len(), MAX_RESERVED_BYTES / scope.cost());
+    let mut net = Fixture::new(&[]);
+    let before = net.mesh.gossip().own_bytes();
+    for (address, scope) in chosen {
+        let entry = Entry { reserved_for: Some(scope), ..Entry::default() };
+        net.mesh.gossip_mut().put::<FloatingEntries>(net.now, &address, &entry).unwrap();
+    }
+    assert!(net.mesh.gossip().own_bytes() - before <= MAX_RESERVED_BYTES);
+}
+
+#[test]
+fn a_damaged_file_is_kept_and_reported_until_it_is_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let start = || {
+        let mut files = Files::at(path("runtime"), path("durable"));
+        assert!(files.load().is_empty());
+        files
+    };
+    assert_eq!(start().faults().count(), 0);
+    std::fs::write(path("durable"), [0xff; 3]).unwrap();
+    let processes = [start(), start()];
+    assert!(processes.iter().all(|files| files.faults().any(|fault| fault.contains("durable.damaged"))));
+    assert_eq!(std::fs::read(path("durable.damaged")).unwrap(), [0xff; 3]);
+    std::fs::remove_file(path("durable.damaged")).unwrap();
+    assert_eq!(processes[1].faults().count(), 0);
 }

@@ -14,7 +14,7 @@ use crate::membership::{OwnedStore, StoreWriter};
 use crate::observe::counted;
 
 /// Pods are published up to this size of the node's entries. The rest is reserved for the ring and the node's record.
-const POD_QUOTA: usize = MAX_ORIGIN / 4 * 3;
+pub(crate) const POD_QUOTA: usize = MAX_ORIGIN / 4 * 3;
 
 pub(crate) enum Output {
     /// This node's removal records changed.

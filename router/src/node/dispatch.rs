@@ -1,6 +1,6 @@
 //! Routes each event to the components that it concerns, and applies their outputs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ipnet::IpNet;
@@ -352,7 +352,7 @@ impl Node {
         let changed = self.floating.update(now, &mut self.mesh.writer(), &self.io.allocator, &self.owners);
         if !changed.is_empty() {
             self.pods.set_floating(self.floating.local_holders(self.mesh.me()));
-            self.tunnel_peers.set_floating(self.floating.add_remote(self.mesh.me(), BTreeMap::new()));
+            self.tunnel_peers.set_floating(self.floating.holders());
             changed.into_iter().for_each(|node| self.notify_policy(node));
             // A failover does not wait for a batch.
             (self.dirty.paths, self.dirty.overlay) = (true, true);

@@ -641,7 +641,9 @@ impl Node {
     fn overlay(&self) -> Arc<Overlay> {
         let (mesh, config, view) = (&self.mesh, self.mesh.config(), self.io.allocator.view());
         let dns = self.io.dns.as_ref().map(|dns| dns.addresses()).unwrap_or_default();
-        let peers = mesh.active().map(|member| (member.id, prefixes_of(config, &view, member.id))).collect();
+        // A saved holder that gossip does not know yet stays out, so that its inherited routes are kept.
+        let holders = self.floating.holders();
+        let peers = mesh.active().map(|peer| (peer.id, holders.apply(peer.id, prefixes_of(config, &view, peer.id))));
         Arc::new(Overlay {
             range4: config.range4,
             range6: config.range6,
@@ -649,7 +651,7 @@ impl Node {
             own4: ipam::first_v4(self.own.addresses()),
             own6: ipam::first_v6(self.own.addresses()),
             local: self.local_prefixes(&view),
-            peers: self.floating.add_remote(mesh.me(), peers),
+            peers: peers.collect(),
             pods: self.pods.linked(&view),
             unlinked: self.pods.special(&view, |lease| lease.origin.address_only),
             unmasqueraded: self.pods.special(&view, |lease| lease.origin.unmasqueraded),

@@ -10,6 +10,7 @@ use meshwork_tunnel::{TunnelPeer, is_stream_address, stream_address};
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
+use crate::floating::Holders;
 use crate::ipam::allocator::View;
 use crate::ipam::owners::{Owners, prefixes_of};
 use crate::membership::Mesh;
@@ -29,8 +30,7 @@ pub(crate) struct TunnelPeers {
     hosts: BTreeMap<PeerId, HostRecord>,
     /// The monitored advertisers, each with the subnets that are routed to it.
     advertisers: BTreeMap<PeerId, Vec<IpNet>>,
-    /// The floating addresses that each peer holds.
-    floating: BTreeMap<PeerId, BTreeSet<IpNet>>,
+    floating: Holders,
     nodes: usize,
     growing_until: Option<Instant>,
 }
@@ -57,8 +57,10 @@ impl TunnelPeers {
         self.advertisers = advertisers;
     }
 
-    pub(crate) fn set_floating(&mut self, floating: BTreeMap<PeerId, BTreeSet<IpNet>>) {
-        self.changed.extend(differences(&self.floating, &floating));
+    pub(crate) fn set_floating(&mut self, floating: Holders) {
+        for (address, holder) in self.floating.differences(&floating) {
+            self.changed.extend(self.owners.owner(address).into_iter().chain([holder]));
+        }
         self.floating = floating;
     }
 
@@ -103,7 +105,9 @@ impl TunnelPeers {
                     && mesh.record(id).is_some_and(|record| record.overlay.iter().any(std::net::IpAddr::is_ipv4));
                 let subnets = self.advertisers.get(&id);
                 let extra = host.copied().map(IpNet::from).chain(subnets.into_iter().flatten().copied());
-                let extra = extra.chain(self.floating.get(&id).into_iter().flatten().copied());
+                if !awaits_blocks {
+                    peer.prefixes = Vec::from_iter(self.floating.apply(id, BTreeSet::from_iter(peer.prefixes)));
+                }
                 peer.prefixes.extend(extra.filter(|prefix| prefix.addr().is_ipv6() || !awaits_blocks));
                 // A session on a TCP connection is kept open, because its probes find out when UDP works again.
                 TunnelPeer { eager: peer.eager && (eager || links.stream(id).is_some()) || subnets.is_some(), ..peer }
@@ -161,6 +165,22 @@ mod tests {
         net.unlink(peer);
         table.peer_changed(peer);
         assert!(!table.take_changes(net.now, &net.mesh, &view, &links).0[0].eager);
+    }
+
+    #[test]
+    fn a_floating_address_in_a_block_of_its_own_has_one_peer() {
+        let (mut net, mut table, links) = (Fixture::new(&[]), TunnelPeers::default(), Links::default());
+        let (owner, holder) = (net.join(2, &[]), net.join(3, &[]));
+        let view = ring(&[(owner, "10.32.0.11/32"), (holder, "10.32.2.0/24")]);
+        let single: IpNet = "10.32.0.11/32".parse().unwrap();
+        let steps =
+            [(None, Some(owner)), (Some(holder), Some(holder)), (Some(net.mesh.me()), None), (None, Some(owner))];
+        for (held_by, routed_to) in steps {
+            table.set_floating(Holders(held_by.map(|node| (single.addr(), node)).into_iter().collect()));
+            table.take_changes(net.now, &net.mesh, &view, &links);
+            let peers = table.peers.values().filter(|peer| peer.prefixes.contains(&single));
+            assert_eq!(peers.map(|peer| peer.id).collect::<Vec<_>>(), Vec::from_iter(routed_to));
+        }
     }
 
     #[test]

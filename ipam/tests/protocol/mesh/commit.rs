@@ -134,8 +134,14 @@ impl World {
                     self.taint_reclaimed(node, *prefix, &held.part);
                     self.tainted.extend(self.nodes[node].is_tainted.then_some(*prefix));
                 }
-                self.stats.transfers +=
-                    u64::from(matches!(held.holding, BlockState::Given { acknowledged: false, .. }));
+                if matches!(held.holding, BlockState::Given { acknowledged: false, .. }) {
+                    let is_small = prefix.prefix_len() > self.range.prefix_len() + 14;
+                    self.stats.transfers += 1;
+                    self.stats.small_transfers += u64::from(is_small);
+                    if is_small && self.older_peer() == Some(held.part.owner) {
+                        self.fail(|| format!("node {node} transfers {prefix} to an older release"));
+                    }
+                }
             }
         }
         self.nodes[node].disk.apply(changes);

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use meshwork_ipam::{Effect, Input, Member};
-use meshwork_wire::MemberState;
 use meshwork_wire::record::Ranges;
+use meshwork_wire::{MemberState, PeerId};
 
 use super::node::{Published, Seen};
 use super::{Bug, World, range6};
@@ -139,11 +139,16 @@ impl World {
             let members =
                 self.nodes[node].seen.iter().map(|(other, seen)| (self.id(*other), self.member(node, *other, seen)));
             let members: BTreeMap<_, _> = members.collect();
-            if let Some(ipam) = &mut self.nodes[node].ipam {
-                ipam.set_small_block_peers(members.keys().copied().collect());
+            let (older, me) = (self.older_peer(), self.id(node));
+            if let Some(ipam) = self.nodes[node].ipam.as_mut().filter(|_| older != Some(me)) {
+                ipam.set_small_block_peers(members.keys().copied().filter(|peer| older != Some(*peer)).collect());
             }
             self.input(node, Input::Members(members));
         }
+    }
+
+    pub fn older_peer(&self) -> Option<PeerId> {
+        Some(self.nodes.get(self.settings.older?)?.id)
     }
 
     /// Deletes the stored peers that a node sees as removed and unreachable.

@@ -54,6 +54,8 @@ pub struct Envelope {
 pub struct Stats {
     pub granted: u64,
     pub transfers: u64,
+    /// Transfers of blocks below the ordinary minimum size.
+    pub small_transfers: u64,
     pub removed: u64,
     pub left: u64,
     /// Disks that were rolled back.
@@ -70,11 +72,13 @@ pub struct Stats {
 pub struct Settings {
     pub mode: RecoveryMode,
     pub remove_dead_after: Option<Duration>,
+    /// A node that does not announce support for small blocks, like an older release.
+    pub older: Option<usize>,
 }
 
 impl Settings {
-    pub const STRICT: Self = Self { mode: RecoveryMode::Strict, remove_dead_after: None };
-    pub const AVAILABLE: Self = Self { mode: RecoveryMode::Available, remove_dead_after: None };
+    pub const STRICT: Self = Self { mode: RecoveryMode::Strict, remove_dead_after: None, older: None };
+    pub const AVAILABLE: Self = Self { mode: RecoveryMode::Available, remove_dead_after: None, older: None };
     pub const AUTOMATIC: Self = Self { remove_dead_after: Some(meshwork_ipam::DEAD_AFTER), ..Self::AVAILABLE };
 
     pub fn is_strict(self) -> bool {

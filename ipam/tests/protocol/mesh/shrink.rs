@@ -91,6 +91,7 @@ impl Stats {
     pub fn add(&mut self, other: &Self) {
         self.granted += other.granted;
         self.transfers += other.transfers;
+        self.small_transfers += other.small_transfers;
         self.removed += other.removed;
         self.left += other.left;
         self.unconfirmed += other.unconfirmed;

@@ -23,6 +23,7 @@ pub struct Cni {
     pub(crate) host: Namespace,
     pub(crate) plugin: PathBuf,
     pub(crate) socket: PathBuf,
+    pub(crate) args: Option<serde_json::Value>,
 }
 
 /// The subject of a CNI call.
@@ -58,6 +59,12 @@ struct PluginError {
 }
 
 impl Cni {
+    /// Sets `args` in the network configuration.
+    #[must_use]
+    pub fn with_args(self, args: serde_json::Value) -> Self {
+        Self { args: Some(args), ..self }
+    }
+
     /// Attaches a sandbox and returns its addresses.
     ///
     /// # Errors
@@ -115,6 +122,11 @@ impl Cni {
     }
 
     fn configuration(&self) -> String {
-        json!({ "cniVersion": CNI_VERSION, "name": "meshwork", "type": "mesh-cni", "socket": self.socket }).to_string()
+        let mut keys =
+            json!({ "cniVersion": CNI_VERSION, "name": "meshwork", "type": "mesh-cni", "socket": self.socket });
+        if let Some(args) = &self.args {
+            keys["args"] = args.clone();
+        }
+        keys.to_string()
     }
 }

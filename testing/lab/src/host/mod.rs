@@ -362,7 +362,7 @@ impl Host {
     /// The CNI plugin on this host.
     #[must_use]
     pub fn cni(&self) -> Cni {
-        Cni { host: self.namespace.clone(), plugin: self.binaries.mesh_cni.clone(), socket: self.socket() }
+        Cni { host: self.namespace.clone(), plugin: self.binaries.mesh_cni.clone(), socket: self.socket(), args: None }
     }
 
     /// Creates and attaches a pod.

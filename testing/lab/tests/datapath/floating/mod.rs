@@ -3,7 +3,7 @@
 mod rules;
 mod vrrp;
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::support::wait_until;
 const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 100);
 const PORT: u16 = 8080;
 
-/// A pod that `meshctl` attached, with a TCP listener.
+/// A pod with a TCP listener.
 struct Server<'a> {
     host: &'a Host,
     name: String,
@@ -32,17 +32,24 @@ impl<'a> Server<'a> {
     }
 
     fn attach(host: &'a Host, name: &str, more: &[&str]) -> Result<Self, String> {
-        let netns = host.sandbox(name).netns;
-        if !netns.exists() {
-            run(&["ip", "netns", "add", netns.file_name().unwrap().to_str().unwrap()]);
-        }
-        let namespace = host.pod_namespace(name).unwrap();
+        let namespace = create_namespace(host, name);
         let words = [&["attach", namespace.name(), "--pod", name], more].concat();
         let addresses = host.meshctl(&words).map_err(|error| error.to_string())?;
-        let address = addresses.split_whitespace().next().unwrap().parse().unwrap();
+        Ok(Self::listen(host, name, namespace, addresses.split_whitespace().next().unwrap().parse().unwrap()))
+    }
+
+    /// Attaches a pod with the CNI plugin.
+    fn add(host: &'a Host, name: &str, args: serde_json::Value) -> Self {
+        let namespace = create_namespace(host, name);
+        let addresses = host.cni().with_args(args).add(&host.sandbox(name)).unwrap();
+        let Some(IpAddr::V4(address)) = addresses.into_iter().find(IpAddr::is_ipv4) else { panic!("no IPv4 address") };
+        Self::listen(host, name, namespace, address)
+    }
+
+    fn listen(host: &'a Host, name: &str, namespace: Namespace, address: Ipv4Addr) -> Self {
         let listener = namespace.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))).unwrap().unwrap();
         listener.set_nonblocking(true).unwrap();
-        Ok(Self { host, name: name.to_owned(), namespace, address, listener })
+        Self { host, name: name.to_owned(), namespace, address, listener }
     }
 
     /// Runs `ip address add` or `ip address del` for [`FLOATING`].
@@ -80,6 +87,14 @@ impl<'a> Server<'a> {
 fn holder(host: &Host) -> Option<String> {
     let listed = host.get::<FloatingAddresses>("/v1/floating").ok()?;
     Some(listed.addresses.into_iter().find(|floating| floating.address == FLOATING)?.holder?.pod)
+}
+
+fn create_namespace(host: &Host, name: &str) -> Namespace {
+    let netns = host.sandbox(name).netns;
+    if !netns.exists() {
+        run(&["ip", "netns", "add", netns.file_name().unwrap().to_str().unwrap()]);
+    }
+    host.pod_namespace(name).unwrap()
 }
 
 fn run(line: &[&str]) {

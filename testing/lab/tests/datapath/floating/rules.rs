@@ -7,6 +7,7 @@ use std::time::Duration;
 use meshwork_api::check::Check;
 use meshwork_api::model::{FloatingAddresses, PathKind, Paths};
 use meshwork_lab::{Host, Lab};
+use serde_json::json;
 
 use super::{FLOATING, PORT, Server, holder};
 use crate::support::{wait_until, wait_until_healthy};
@@ -146,8 +147,35 @@ fn policy_counts_the_address_as_its_holders_over_vxlan() {
     };
     wait_until("an established flow", echoes);
     allow("other");
-    wait_until("the end of that flow", || !echoes());
     server.wait_until_serving(&[&stranger]);
+    let control = bind(&stranger, stranger.address.into());
+    wait_until("a burst from both clients of which only the allowed one's packets arrive", || {
+        (0..10).for_each(|_| [&sender, &control].iter().for_each(|from| drop(from.send_to(b"x", (FLOATING, PORT)))));
+        let received = std::iter::from_fn(|| receiver.recv_from(&mut [0; 8]).ok());
+        received.map(|(_, from)| from.ip()).collect::<Vec<_>>() == [IpAddr::V4(stranger.address); 10]
+    });
+}
+
+#[test]
+fn a_cni_pod_floats_an_address_in_a_block_of_its_own_and_purge_removes_it() {
+    let off = ["--encryption", "off"];
+    let lab = Lab::build("floatcni").unwrap().hosts(3).flags(1, &off).flags(2, &off).flags(3, &off).up().unwrap();
+    // Claiming its neighbour leaves the floating address as a /32 with the first host.
+    let (two, fixed) = (lab.host(2), Ipv4Addr::from_bits(FLOATING.to_bits() ^ 1));
+    let server = Server::add(two, "lb", json!({ "cni": { "ips": [fixed], "floating": [FLOATING] } }));
+    assert_eq!(server.address, fixed);
+    let clients = [1, 2, 3].map(|host| Server::attach(lab.host(host), &format!("client{host}"), &[]).unwrap());
+    server.ip_address("add");
+    server.wait_until_serving(&clients.each_ref());
+    let rules = || lab.host(3).exec(["nft", "list", "chain", "inet", "meshwork", "clear_inside"]).unwrap();
+    wait_until("one VXLAN rule for the address", || rules().matches(&FLOATING.to_string()).count() == 1);
+
+    let objects = || ["ip route", "nft list ruleset"].map(|line| two.exec(line.split(' ')).unwrap()).concat();
+    let file = two.directory().join("meshd.sock.floating");
+    assert!(objects().contains(&format!("{FLOATING} via {fixed}")) && file.exists(), "{}", objects());
+    two.stop().unwrap();
+    two.exec(two.daemon_line().into_iter().chain(["--purge".into()])).unwrap();
+    assert!(!objects().contains(&FLOATING.to_string()) && !file.exists(), "{}", objects());
 }
 
 #[test]
