@@ -64,6 +64,7 @@ targets!(
     credentials,
     admission,
     control,
+    pools,
     tcp_fallback,
     datagrams,
     packets,

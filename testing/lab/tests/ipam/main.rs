@@ -11,6 +11,7 @@ mod families;
 mod fixed;
 mod kills;
 mod ownership;
+mod pools;
 mod rolled_back;
 mod sandboxes;
 mod seeding;
