@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use meshwork_api::model::{API_VERSION, FloatingAddress, FloatingAddresses, FloatingPod};
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::Pods;
+use meshwork_wire::record::{PodKey, Pods};
 
 use super::record::{Declarer, MAX_DECLARED, MAX_PODS, Scope};
 use super::{Declaration, Floating};
-use crate::ipam::allocator::{Allocator, View};
+use crate::ipam::allocator::{Allocator, LocalPool, View};
 use crate::ipam::holders::describe_holder;
 use crate::ipam::owners::Owners;
 use crate::ipam::small_blocks::older_member;
@@ -187,12 +187,17 @@ pub(super) fn check_pools(allocator: &Allocator, pod: &Declaration) -> Result<()
     let own = allocator.view().leases.get(&pod.key).and_then(Lease::ipv4).ok_or(FloatingError::NoIpv4)?;
     let withheld = allocator.withheld();
     let pool = |address: &Ipv4Addr| withheld.pools.iter().position(|pool| pool.contains(address));
-    // A pod that is older than an isolated pool is no member, even with an address inside it.
     let isolated = allocator.local_pools();
-    let crosses_isolation =
-        |address: &Ipv4Addr| isolated.iter().any(|of| of.cidr.contains(address) != of.members.contains_key(&pod.key));
-    let foreign = pod.addresses.iter().find(|address| pool(address) != pool(&own) || crosses_isolation(address));
+    let is_foreign =
+        |address: &&Ipv4Addr| pool(address) != pool(&own) || crosses_isolation(&isolated, &pod.key, **address);
+    let foreign = pod.addresses.iter().find(is_foreign);
     foreign.map_or(Ok(()), |address| Err(FloatingError::OtherPool(*address)))
+}
+
+/// Whether an address and a pod are on different sides of an isolated pool. A pod that is older than the pool is no
+/// member, even with an address inside it.
+pub(super) fn crosses_isolation(isolated: &[LocalPool], pod: &PodKey, address: Ipv4Addr) -> bool {
+    isolated.iter().any(|pool| pool.cidr.contains(&address) != pool.members.contains_key(pod))
 }
 
 fn own_scope(mesh: &Mesh, namespace: &str) -> Scope {

@@ -1,10 +1,12 @@
 use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_ipam::Leases;
 
+use super::admission::crosses_isolation;
 use super::local::Local;
 use super::record::{Declarer, MAX_RESERVED_BYTES, MAX_TEXT, Scope};
 use super::table::{RENEWAL_TIMEOUT, Table};
 use super::*;
+use crate::ipam::allocator::LocalPool;
 use crate::testing::{self, Fixture};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 32, 9, 9);
@@ -164,4 +166,13 @@ fn a_damaged_file_is_kept_and_reported_until_it_is_deleted() {
     assert_eq!(std::fs::read(path("durable.damaged")).unwrap(), [0xff; 3]);
     std::fs::remove_file(path("durable.damaged")).unwrap();
     assert_eq!(processes[1].faults().count(), 0);
+}
+
+#[test]
+fn only_members_of_an_isolated_pool_float_its_addresses_and_they_float_no_others() {
+    let (cidr, members) = ("10.32.9.0/24".parse().unwrap(), [(key(), Vec::new())].into());
+    let pools = [LocalPool { name: "db".to_owned(), cidr, members, is_active: true, has_outsiders: true }];
+    let (older, outside) = (testing::lease("older", 6).name, Ipv4Addr::new(10, 32, 8, 9));
+    let cases = [(key(), ADDRESS), (key(), outside), (older.clone(), ADDRESS), (older, outside)];
+    assert_eq!(cases.map(|(pod, address)| crosses_isolation(&pools, &pod, address)), [false, true, true, false]);
 }
