@@ -62,9 +62,10 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
     pod_options::reject_mac(config, &attachment)?;
     // Validate all input before creating anything.
     let previous = CniResult::previous(config)?.unwrap_or_default();
+    let address = pod_options::address(config, &attachment)?;
     let request = AttachRequest {
-        address: pod_options::address(config, &attachment)?,
-        claim: config.arguments.claims(),
+        address,
+        claim: config.arguments.claims(address.is_some()),
         pool: pod_options::pool(config)?,
         routes: pod_options::routes(config)?,
         netns: attachment.netns.ok_or_else(missing_netns)?,
@@ -75,10 +76,15 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
         network: Some(config.name.clone()),
         masquerade: config.masquerade(),
     };
+    let floating = pod_options::floating(config)?;
     if config.mode == Mode::Addresses {
+        if !floating.is_empty() {
+            let details = "floating addresses need a link that Meshwork creates; do not use mesh-cni as an IPAM plugin";
+            return Err(CniError::new(Code::UnsupportedField, "unsupported field floating", details));
+        }
         return add_address(&request, config);
     }
-    let attachment = meshwork_attach::attach(&client(config), &request)?;
+    let attachment = meshwork_attach::attach_with_floating(&client(config), &request, &floating)?;
     for remark in &attachment.remarks {
         eprintln!("mesh-cni: {remark}");
     }

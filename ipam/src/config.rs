@@ -30,7 +30,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The prefix length of the smallest block.
+    /// The prefix length of the smallest ordinary block. Only claims create smaller ones.
     pub(crate) fn max_prefix_len(&self) -> u8 {
         (self.range4.prefix_len() + MAX_BLOCKS_LOG2).min(32)
     }
@@ -68,7 +68,7 @@ pub enum Init {
     Elect,
 }
 
-/// Limits the ring to 16,384 blocks.
+/// Divides the range into at most 16,384 ordinary blocks. Claims can split those down to single addresses.
 const MAX_BLOCKS_LOG2: u8 = 14;
 
 /// The prefix length of the smallest usable IPv4 range.

@@ -113,7 +113,13 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         request @ Request::Pools { .. } => return Some(request),
         Request::Write { reply, .. } => drop(reply.send(Err(StoreError::Busy))),
         Request::Handover(handover) => drop(handover.lent.send(Err(LeaseError::Storage(reason())))),
-        request @ (Request::Input(_) | Request::CatchUp { .. } | Request::Above(_)) => return Some(request),
+        request @ (Request::Input(_)
+        | Request::CatchUp { .. }
+        | Request::Above(_)
+        | Request::SmallBlockPeers(_)
+        | Request::Withhold(..)) => {
+            return Some(request);
+        }
     }
     None
 }
