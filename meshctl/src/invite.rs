@@ -18,7 +18,7 @@ const MAX_TCP_LISTENERS: usize = 3;
 
 #[derive(Debug, Args)]
 pub(crate) struct InviteArguments {
-    /// Address at which new nodes reach the mesh, as HOST or HOST:PORT; repeatable [default: addresses of live peers]
+    /// Address at which new nodes reach the mesh, as HOST or HOST:PORT; repeatable [default: live peers and TCP listeners]
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     address: Vec<String>,
     /// File that contains the mesh secret
@@ -78,6 +78,7 @@ fn addresses(peers: &[Peer]) -> Vec<String> {
 
 /// Appends TCP listeners, through which a site without UDP joins. They displace the last addresses if necessary.
 fn with_tcp_listeners(mut members: Vec<String>, mut listeners: Vec<String>) -> Vec<String> {
+    listeners.retain(|listener| listener.parse::<SocketAddr>().ok().is_none_or(|address| is_routable(address.ip())));
     listeners.truncate(MAX_TCP_LISTENERS);
     members.truncate(MAX_MEMBERS - listeners.len());
     listeners.retain(|listener| !members.contains(listener));
@@ -110,6 +111,13 @@ mod tests {
             "overlay": [], "age_s": 0.0, "incarnation": 1, "version": "",
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn loopback_and_link_local_listeners_are_omitted() {
+        let listeners = ["127.0.0.1:22", "[::1]:22", "169.254.0.1:80", "192.0.2.1:443", "relay.example:443"];
+        let kept = with_tcp_listeners(Vec::new(), listeners.map(str::to_owned).to_vec());
+        assert_eq!(kept, ["192.0.2.1:443", "relay.example:443"]);
     }
 
     #[test]

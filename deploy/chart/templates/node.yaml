@@ -26,7 +26,7 @@ spec:
         imagePullPolicy: {{ .Values.image.pullPolicy }}
         terminationMessagePolicy: FallbackToLogsOnError
         command: [/bin/mesh-cluster, prepare]
-        env: &cluster
+        env:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
@@ -142,7 +142,15 @@ spec:
         imagePullPolicy: {{ .Values.image.pullPolicy }}
         terminationMessagePolicy: FallbackToLogsOnError
         command: [/bin/mesh-cluster, follow]
-        env: *cluster
+        env:
+        {{- with .Values.logFormat }}
+        - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
+        {{- end }}
+        - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+        - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        {{- if .Values.imports }}
+        - { name: MESH_CLUSTER_IMPORTS, value: "true" }
+        {{- end }}
         securityContext: *files
         resources: {{- toYaml .Values.resources.cluster | nindent 10 }}
         volumeMounts:

@@ -106,8 +106,11 @@ fn start(global: &Global, client: &Client, paths: &InstallPaths, arguments: &Joi
 /// A token is redeemed through the shell's proxy, which the service does not inherit.
 fn warn_of_shell_proxy(paths: &InstallPaths) {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty() && value != "none");
-    if let Some(name) = ["MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy"].into_iter().find(is_set)
-        && !paths.environment().exists()
+    let names = ["MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy"];
+    let service = meshwork_settings::read_file(&paths.environment()).unwrap_or_default();
+    let mut assignments = service.lines().filter_map(|line| line.split_once('='));
+    if let Some(name) = names.into_iter().find(is_set)
+        && !assignments.any(|(name, value)| names.contains(&name.trim()) && !value.trim().is_empty())
     {
         eprintln!(
             "meshctl: warning: the service does not inherit {name}; if this host reaches the mesh only through that proxy, \

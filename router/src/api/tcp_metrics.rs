@@ -24,5 +24,9 @@ pub(super) fn register(registry: &mut Registry, fallback: &TcpFallback, paths: &
     registry.register("tcp_fallback_bytes", "Bytes of control, pod and relayed traffic on TCP connections", bytes);
 
     let rejected = ConstCounter::new(fallback.rejected);
-    registry.register("tcp_fallback_rejected", "Inbound TCP connections closed without authentication", rejected);
+    registry.register(
+        "tcp_fallback_rejected",
+        "Inbound TCP connections closed without authentication, except credential exchanges",
+        rejected,
+    );
 }

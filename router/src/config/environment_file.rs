@@ -18,6 +18,19 @@ pub(crate) fn read() -> Result<BTreeMap<String, String>, String> {
     }
 }
 
+/// A variable for redeeming a token. The service's wins, because the daemon will have to connect with it. If the service has a
+/// proxy, the shell's proxy and exceptions are ignored.
+pub(crate) fn variable(
+    service: &BTreeMap<String, String>,
+    shell: impl Fn(&str) -> Option<String>,
+    name: &str,
+) -> Option<String> {
+    let is_set = |name: &str| service.get(name).is_some_and(|value| !value.trim().is_empty());
+    let has_proxy = ["MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy"].into_iter().any(is_set);
+    let is_ignored = has_proxy && name.to_ascii_uppercase().ends_with("_PROXY");
+    service.get(name).cloned().or_else(|| shell(name).filter(|_| !is_ignored))
+}
+
 /// The last assignment of a name wins.
 pub(crate) fn parse(text: &str) -> BTreeMap<String, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
@@ -44,6 +57,17 @@ fn unquote(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_proxy_of_the_service_is_not_mixed_with_that_of_the_shell() {
+        let get = |file: &str, name: &str| variable(&parse(file), |_| Some("shell".to_owned()), name);
+        assert_eq!(get("HTTPS_PROXY=a", "HTTPS_PROXY").as_deref(), Some("a"));
+        for name in ["MESHD_TCP_PROXY", "NO_PROXY", "no_proxy"] {
+            assert_eq!(get("HTTPS_PROXY=a", name), None);
+            assert_eq!(get("MESHD_LOG=debug", name).as_deref(), Some("shell"));
+        }
+        assert_eq!(get("HTTPS_PROXY=a", "MESHD_TCP_FALLBACK").as_deref(), Some("shell"));
+    }
 
     #[test]
     fn comments_quotes_escapes_and_continued_lines_are_read() {

@@ -66,6 +66,8 @@ pub(crate) struct TcpConfig {
     pub(crate) advertise: Vec<Target>,
     pub(crate) dials: bool,
     pub(crate) proxy: Option<Proxy>,
+    /// Why `HTTPS_PROXY` is ignored, if it is invalid.
+    pub(crate) proxy_problem: Option<&'static str>,
 }
 
 impl TcpSettings {
@@ -88,20 +90,22 @@ impl TcpSettings {
         }
         let first = |names: [&str; 2]| names.into_iter().filter_map(&variable).find(|text| !text.trim().is_empty());
         let exceptions = first(["NO_PROXY", "no_proxy"]).unwrap_or_default();
+        let mut proxy_problem = None;
         let proxy = match &self.tcp_proxy {
             Some(ProxyUrl(url)) if url.eq_ignore_ascii_case("none") => None,
             Some(ProxyUrl(url)) => {
                 Some(Proxy::parse(url, &exceptions).map_err(|cause| ConfigError::value("--tcp-proxy", cause))?)
             }
             // The variable may be meant for other programs, so it must not keep the daemon from starting.
-            None => first(["HTTPS_PROXY", "https_proxy"]).and_then(|url| {
-                let warn = |cause: &&str| tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
-                Proxy::parse(&url, &exceptions).inspect_err(warn).ok()
-            }),
+            None => first(["HTTPS_PROXY", "https_proxy"])
+                .and_then(|url| Proxy::parse(&url, &exceptions).inspect_err(|cause| proxy_problem = Some(*cause)).ok()),
         };
+        if let Some(cause) = proxy_problem {
+            tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
+        }
         let dials = self.tcp_fallback == Mode::Auto;
         let proxy = proxy.filter(|_| dials);
-        Ok(TcpConfig { listen: self.tcp_listen, advertise: self.tcp_advertise.clone(), dials, proxy })
+        Ok(TcpConfig { listen: self.tcp_listen, advertise: self.tcp_advertise.clone(), dials, proxy, proxy_problem })
     }
 }
 
@@ -146,6 +150,7 @@ mod tests {
         assert_eq!(proxy("tcp-proxy = 'http://u:hunter2@b:2'", "http://a:1"), Ok(Some(2)));
         assert_eq!(proxy("tcp-proxy = 'none'", "http://a:1"), Ok(None));
         assert_eq!(proxy("", "socks5://a:1"), Ok(None));
+        assert!(resolve("", "socks5://a:1").unwrap().proxy_problem.is_some());
         let error = proxy("tcp-proxy = 'socks5://u:hunter2@b:2'", "").unwrap_err();
         assert!(error.starts_with("--tcp-proxy") && !error.contains("hunter2"), "{error}");
     }

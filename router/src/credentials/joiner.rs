@@ -81,6 +81,7 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
         });
     }
     let mut failures = Vec::new();
+    let note = dialers.proxy_problem.map(|cause| format!("; HTTPS_PROXY was ignored: {cause}")).unwrap_or_default();
     let result = loop {
         match attempts.join_next().await.map(|joined| joined.unwrap_or_else(|error| Err(vec![error.to_string()]))) {
             Some(Ok(verdict)) => break verdict,
@@ -90,9 +91,9 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
                 failures.extend(new);
             }
             None if failures.iter().all(|failure: &String| failure.ends_with(NO_ANSWER)) => {
-                break Err(format!("{}; {NO_ANSWER_REMEDY}", failures.join("; ")));
+                break Err(format!("{}; {NO_ANSWER_REMEDY}{note}", failures.join("; ")));
             }
-            None => break Err(failures.join("; ")),
+            None => break Err(format!("{}{note}", failures.join("; "))),
         }
     };
     attempts.shutdown().await;
@@ -108,21 +109,24 @@ struct Dialers {
     udp: ExchangeDialer,
     /// `None` if the TCP fallback is off.
     tcp: Option<TcpExchangeDialer>,
+    /// Why `HTTPS_PROXY` is ignored. This process has no log, so a failure reports it.
+    proxy_problem: Option<&'static str>,
 }
 
 impl Dialers {
     fn new() -> Result<Self, String> {
-        // The service's variables win, because the daemon will have to connect with those.
         let service = environment_file::read()?;
-        let config = TcpSettings::of_client(|name| service.get(name).cloned().or_else(|| env::var(name).ok()));
+        let config =
+            TcpSettings::of_client(|name| environment_file::variable(&service, |name| env::var(name).ok(), name));
         let config = config.map_err(|error| error.to_string())?;
         let mut seed = [0; 32];
         crate::random::fill(&mut seed);
         let identity = Identity::from_seed(seed);
         let udp =
             ExchangeDialer::standalone(&identity).map_err(|error| format!("cannot open a UDP socket: {error}"))?;
+        let proxy_problem = config.proxy_problem.filter(|_| config.dials);
         let tcp = config.dials.then(|| TcpExchangeDialer::new(&identity, config.proxy)).transpose();
-        Ok(Self { udp, tcp: tcp.map_err(|error| error.to_string())? })
+        Ok(Self { udp, tcp: tcp.map_err(|error| error.to_string())?, proxy_problem })
     }
 
     /// Returns the first connection that succeeds, or the errors that are worth showing. UDP starts after `delay`.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::credentials::{CreatedToken, SharedSecret, TokenInfo, TokenRequest};
 use meshwork_credentials::grant::{Grant, JoinSettings};
@@ -207,8 +207,11 @@ impl Tokens {
         let claim = timeout(JOINER_TIMEOUT, exchange.receive(MAX_HELLO)).await.unwrap_or(Err(LinkError::Slow))?;
         let claim = frame::decode(&claim, MAX_HELLO);
         let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
+        // Both calls share it, so that the reply leaves before the exchange times out.
+        let deadline = Instant::now() + ISSUER_TIMEOUT;
         let ask = |step| async move {
-            match self.node.call::<RedeemToken>(issuer, (id, claim, step), ISSUER_TIMEOUT).await {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.node.call::<RedeemToken>(issuer, (id, claim, step), remaining).await {
                 Ok(confirmed) => confirmed.map_err(JoinReply::Refused),
                 Err(error) => Err(JoinReply::Failed(format!("the token's issuer must confirm each use: {error}"))),
             }

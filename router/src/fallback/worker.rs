@@ -114,7 +114,7 @@ impl Worker {
         self.shared.handshaker.set_secrets(secrets);
     }
 
-    /// Inbound connections that were closed without authentication.
+    /// Inbound connections that were closed without authentication, except credential exchanges.
     pub(super) fn rejected(&self) -> u64 {
         self.shared.rejected.load(Relaxed)
     }

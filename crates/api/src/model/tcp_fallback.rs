@@ -24,7 +24,7 @@ pub struct TcpFallback {
     pub sent_bytes: u64,
     /// Bytes received in the same time.
     pub received_bytes: u64,
-    /// Inbound connections that were closed without authentication.
+    /// Inbound connections that were closed without authentication, except credential exchanges.
     pub rejected: u64,
 }
 
