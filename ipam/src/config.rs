@@ -30,7 +30,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The prefix length of the smallest ordinary block. Only claims create smaller ones.
+    /// The prefix length of the smallest ordinary block. Only claims and pools create smaller ones.
     pub(crate) fn max_prefix_len(&self) -> u8 {
         (self.range4.prefix_len() + MAX_BLOCKS_LOG2).min(32)
     }

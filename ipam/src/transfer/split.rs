@@ -8,15 +8,15 @@ use meshwork_wire::PeerId;
 use crate::alloc::free_list::{Scope, Usage};
 use crate::message::BlockRequest;
 use crate::ownership::record::MAX_RECORD_BLOCKS;
-use crate::ring::prefix::{prefix_at, size, span, to_prefixes};
+use crate::ring::prefix::{overlap, prefix_at, size, span, to_prefixes};
 use crate::transfer::request::LOW_WATER;
 use crate::view::View;
 
 /// The most pieces that a split can leave.
 const MAX_PIECES: usize = 32;
 
-/// With more blocks than this, a donor stops splitting for claims, because each split adds a block per prefix bit.
-const MAX_BLOCKS_FOR_CLAIM_SPLIT: usize = 128;
+/// With more blocks than this, a donor stops splitting below the minimum size, because each split adds a block per prefix bit.
+const MAX_BLOCKS_FOR_SMALL_SPLIT: usize = 128;
 
 /// An aligned prefix without leases.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +37,10 @@ pub(super) fn block_for_request(view: &View<'_>, from: PeerId, request: &BlockRe
             let is_split = |block: &FreeBlock| block.parent.prefix_len() > view.config.max_prefix_len();
             claimed_block(view, within.addr()).filter(is_split).or_else(|| block_within(view, within, wanted_len))
         }
+        // Ordinary blocks come first, so that an older release can still join.
+        Some(within) if view.allows_small_blocks() => block_within(view, within, wanted_len)
+            .filter(|block| overlap(block.prefix, within) && is_usable(view, block))
+            .or_else(|| small_block_within(view, within)),
         Some(within) => block_within(view, within, wanted_len),
         None if request.urgent => common_block(view, wanted_len).or_else(|| last_block(view)),
         None => common_block(view, wanted_len).filter(is_spare),
@@ -60,9 +64,12 @@ fn common_block(view: &View<'_>, wanted_len: u8) -> Option<FreeBlock> {
 
 /// A block that is too small to split, for an urgent request.
 fn last_block(view: &View<'_>) -> Option<FreeBlock> {
-    // A lone network or broadcast address cannot be leased and would circulate forever.
-    let is_usable = |block: &FreeBlock| size(block.prefix) > 1 || !view.config.is_reserved(block.prefix.network());
-    free_blocks(view, Scope::Common, Usage::Reclaimed).into_iter().find(is_usable)
+    free_blocks(view, Scope::Common, Usage::Reclaimed).into_iter().find(|block| is_usable(view, block))
+}
+
+/// A lone network or broadcast address cannot be leased and would circulate forever.
+fn is_usable(view: &View<'_>, block: &FreeBlock) -> bool {
+    size(block.prefix) > 1 || !view.config.is_reserved(block.prefix.network())
 }
 
 /// A block for a pool or claim, even the last one. A prefix below the minimum size stands for the block around it.
@@ -75,13 +82,31 @@ fn block_within(view: &View<'_>, within: Ipv4Net, wanted_len: u8) -> Option<Free
     Usage::ALL.into_iter().find_map(pick)
 }
 
+/// The upper half of a pool's largest free block, whatever its size. A /31 moves whole, because one half may be reserved.
+fn small_block_within(view: &View<'_>, pool: Ipv4Net) -> Option<FreeBlock> {
+    let (first, last) = span(pool);
+    let pick = |usage| {
+        let mut blocks = free_blocks_of_any_size(view, Scope::Between(first, last), usage);
+        blocks.retain(|block| is_usable(view, block));
+        largest(&blocks)
+    };
+    let block = Usage::ALL.into_iter().find_map(pick)?;
+    if size(block.prefix) <= 2 || is_fragmented(view) {
+        return Some(block);
+    }
+    Some(FreeBlock { prefix: prefix_at(span(block.prefix).1, block.prefix.prefix_len() + 1).trunc(), ..block })
+}
+
+fn is_fragmented(view: &View<'_>) -> bool {
+    view.snapshot.record().is_some_and(|record| record.block_count() > MAX_BLOCKS_FOR_SMALL_SPLIT)
+}
+
 /// A claimed address alone, so that its neighbours keep their place in the reuse order. A fragmented donor gives the
 /// largest free block around it instead.
 fn claimed_block(view: &View<'_>, address: Ipv4Addr) -> Option<FreeBlock> {
     let blocks = free_blocks_of_any_size(view, Scope::ALL, Usage::Reclaimed);
     let around = blocks.into_iter().find(|block| block.prefix.contains(&address))?;
-    let is_fragmented = view.snapshot.record().is_some_and(|record| record.block_count() > MAX_BLOCKS_FOR_CLAIM_SPLIT);
-    Some(if is_fragmented { around } else { FreeBlock { prefix: address.into(), ..around } })
+    Some(if is_fragmented(view) { around } else { FreeBlock { prefix: address.into(), ..around } })
 }
 
 fn largest(blocks: &[FreeBlock]) -> Option<FreeBlock> {
@@ -109,7 +134,7 @@ fn may_split(view: &View<'_>) -> bool {
     view.snapshot.record().is_none_or(|record| record.block_count() + MAX_PIECES <= MAX_RECORD_BLOCKS)
 }
 
-/// The transferable blocks whose addresses have at most the given usage. A block that a claim left below the minimum
+/// The transferable blocks whose addresses have at most the given usage. A block that is below the minimum
 /// size moves only as a whole.
 fn free_blocks(view: &View<'_>, scope: Scope, usage: Usage) -> Vec<FreeBlock> {
     let (mut blocks, allows_small) = (free_blocks_of_any_size(view, scope, usage), view.allows_small_blocks());

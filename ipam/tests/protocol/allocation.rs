@@ -1,5 +1,6 @@
 //! Address selection: reuse order, pools and claims.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -90,6 +91,24 @@ fn a_pool_request_transfers_only_pool_space() {
     mesh.release(1, "b");
     mesh.advance(Duration::from_secs(2));
     assert_eq!(mesh.ask(2, of_pool("c", "db")).unwrap().octets()[2], 9, "the block is free again");
+}
+
+#[test]
+fn upgraded_nodes_share_a_small_pool_to_its_last_address() {
+    let (range, pool) = ("10.32.0.0/12", "10.40.0.0/28");
+    let mut mesh = LosslessMesh::new(range, 6);
+    pools(&mut mesh, range, &[("db", pool)]);
+    let peers: BTreeSet<_> = (0..6).map(|node| mesh.id(node)).collect();
+    mesh.nodes.iter_mut().for_each(|node| node.ipam.set_small_block_peers(peers.clone()));
+    mesh.advance(Duration::from_secs(6));
+    let mut leased = BTreeSet::new();
+    for pod in 0..16_usize {
+        leased.insert(mesh.ask(pod % 6, of_pool(&pod.to_string(), "db")).unwrap());
+        mesh.advance(Duration::from_secs(2));
+    }
+    let pool: Ipv4Net = pool.parse().unwrap();
+    assert!(leased.len() == 16 && leased.iter().all(|address| pool.contains(address)), "{leased:?}");
+    assert_eq!(mesh.ask(0, of_pool("more", "db")).unwrap_err().code(), "range_exhausted");
 }
 
 fn claim(sandbox: &str, address: Ipv4Addr, claim: Claim) -> LeaseRequest {

@@ -171,7 +171,14 @@ fn a_damaged_file_is_kept_and_reported_until_it_is_deleted() {
 #[test]
 fn only_members_of_an_isolated_pool_float_its_addresses_and_they_float_no_others() {
     let (cidr, members) = ("10.32.9.0/24".parse().unwrap(), [(key(), Vec::new())].into());
-    let pools = [LocalPool { name: "db".to_owned(), cidr, members, is_active: true, has_outsiders: true }];
+    let pools = [LocalPool {
+        name: "db".to_owned(),
+        cidr,
+        members,
+        is_active: true,
+        has_outsiders: true,
+        unisolated: Vec::new(),
+    }];
     let (older, outside) = (testing::lease("older", 6).name, Ipv4Addr::new(10, 32, 8, 9));
     let cases = [(key(), ADDRESS), (key(), outside), (older.clone(), ADDRESS), (older, outside)];
     assert_eq!(cases.map(|(pod, address)| crosses_isolation(&pools, &pod, address)), [false, true, true, false]);

@@ -61,10 +61,12 @@ pub(crate) fn older_member(mesh: &Mesh) -> Option<PeerId> {
     sharing.map(|(peer, _)| *peer).find(is_older)
 }
 
-/// Reports an older member that joined after a claim had split a block, and so ignores that block.
+/// Reports an older member that joined after a claim or a pool had split a block, and so ignores that block.
 pub(crate) fn fault(mesh: &Mesh, view: &View) -> Option<String> {
     let max_len = mesh.config().range4.prefix_len() + MAX_BLOCKS_LOG2;
     let small = view.ownership.get(&mesh.me())?.iter().find(|block| block.prefix_len() > max_len)?;
     let peer = mesh.label(older_member(mesh)?);
-    Some(format!("{peer} runs an older release and cannot route {small}, which a fixed address split off; upgrade it"))
+    Some(format!(
+        "{peer} runs an older release and cannot route {small}, which a fixed address or a pool split off; upgrade it"
+    ))
 }

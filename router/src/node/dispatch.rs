@@ -155,7 +155,7 @@ impl Node {
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
-            PoolDefinitions::ID | PoolMembers::ID => self.dirty.overlay |= self.pools.peer_changed(&self.mesh, origin),
+            PoolDefinitions::ID | PoolMembers::ID => self.dirty.paths |= self.pools.peer_changed(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
             LabelRequests::ID => {
                 self.labels.peer_changed(&self.mesh, origin);

@@ -18,6 +18,9 @@ pub(super) const MAX_DEFINITIONS: usize = 128;
 /// Removals that are remembered. A node that misses more than these can bring back a pool that it knew.
 pub(super) const MAX_TOMBSTONES: usize = 128;
 
+/// The highest revision that advances the clock for other definitions, so that one forged entry cannot exhaust their revisions.
+const MAX_CLOCK: u64 = u64::MAX / 2;
+
 /// A pool as it was created.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Definition {
@@ -62,12 +65,19 @@ impl std::fmt::Display for Definition {
     }
 }
 
-/// The state of one definition. The greater entry wins, so a creation beats a removal with the same revision.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The state of one definition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     revision: u64,
     /// `None` once it is removed.
     definition: Option<Definition>,
+}
+
+impl Entry {
+    /// The greater rank wins. A creation beats a removal with the same revision, except the last, which could never be undone.
+    const fn rank(&self) -> (u64, bool) {
+        (self.revision, self.definition.is_some() != (self.revision == u64::MAX))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,7 +131,8 @@ impl Catalog {
 
     fn write(&mut self, id: PoolId, definition: Option<Definition>) {
         let latest = self.entries.values().map(|entry| entry.revision).max().unwrap_or_default();
-        self.entries.insert(id, Entry { revision: latest.saturating_add(1), definition });
+        let own = self.entries.get(&id).map_or(0, |entry| entry.revision);
+        self.entries.insert(id, Entry { revision: own.max(latest.min(MAX_CLOCK)).saturating_add(1), definition });
         self.evict();
     }
 
@@ -129,7 +140,9 @@ impl Catalog {
     pub(super) fn merge(&mut self, entries: impl IntoIterator<Item = (PoolId, Entry)>) {
         for (id, entry) in entries {
             let is_valid = |definition: &Definition| definition.id() == id && definition.validate(self.range).is_ok();
-            if self.entries.get(&id).is_none_or(|known| *known < entry) && entry.definition.iter().all(is_valid) {
+            if self.entries.get(&id).is_none_or(|known| known.rank() < entry.rank())
+                && entry.definition.iter().all(is_valid)
+            {
                 self.entries.insert(id, entry);
             }
         }

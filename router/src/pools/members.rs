@@ -41,6 +41,11 @@ impl Members {
         self.has_pods
     }
 
+    /// Whether an address that the node has leased inside the pool is that of a member.
+    pub(super) fn includes(&self, address: Ipv4Addr) -> bool {
+        self.ipv4.as_ref().is_none_or(|listed| listed.contains(&address))
+    }
+
     /// The addresses that `node` can vouch for.
     pub(super) fn prefixes(&self, view: &View, node: PeerId, cidr: Ipv4Net) -> Vec<IpNet> {
         let blocks = view.ownership.get(&node).into_iter().flatten();

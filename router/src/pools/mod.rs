@@ -13,7 +13,7 @@ mod resolve;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -167,7 +167,7 @@ impl Pools {
         }
         let mut merged = self.catalog.clone();
         merged.merge(definitions_of(mesh, changed.into_iter()));
-        if merged.is_full() {
+        if merged.is_full() && merged != self.catalog {
             merged = self.catalog.clone();
             merged.merge(definitions_of(mesh, mesh.records().keys().copied()));
         }
@@ -198,7 +198,7 @@ impl Pools {
         request: &PoolRequest,
     ) -> Result<model::Pool, PoolError> {
         self.update(now, mesh);
-        let holders = collect_holders(mesh, leases);
+        let holders = Holders { members: self.isolated_pods(mesh, leases), ..collect_holders(mesh, leases) };
         let definition = self.planner(mesh, &holders).create(request)?;
         let known = self.resolution.all.iter().find(|known| known.definition == definition);
         let source = if known.is_some_and(|known| known.is_flag) { PoolSource::Flag } else { PoolSource::Mesh };
@@ -222,6 +222,18 @@ impl Pools {
         removed.iter().for_each(|definition| self.catalog.remove(definition));
         self.catalog_changed(now, mesh);
         Ok(())
+    }
+
+    /// Each address with the pools that its node would count it for, if it is inside them.
+    fn isolated_pods(&self, mesh: &Mesh, leases: &Leases) -> BTreeSet<(PoolId, Ipv4Addr)> {
+        let mut pods = BTreeSet::new();
+        for Holder { address, node, .. } in holders(mesh, leases) {
+            let IpAddr::V4(address) = address else { continue };
+            let pools = if node == mesh.me() { Some(&self.published_members) } else { self.remote.get(&node) };
+            let including = pools.into_iter().flatten().filter(|(_, members)| members.includes(address));
+            pods.extend(including.map(|(id, _)| (*id, address)));
+        }
+        pods
     }
 
     fn planner<'a>(&'a self, mesh: &Mesh, holders: &'a Holders) -> Planner<'a> {
@@ -329,11 +341,18 @@ impl Pools {
                 pool.name
             )
         });
+        let unisolated = self.local.iter().filter(|pool| pool.is_active).filter_map(|pool| {
+            let (address, name) = (pool.unisolated.first()?, &pool.name);
+            Some(format!(
+                "the pod at {address} is not isolated: it got its address before this node knew pool {name}; detach it and \
+                 attach it again"
+            ))
+        });
         let unpublished = self.is_unpublished.then(|| {
             "cannot publish all pools: this node's gossip quota is full; remove unused pools or run fewer pods here"
                 .to_owned()
         });
-        self.resolution.conflicts().chain(crowded).chain(unpublished).collect()
+        self.resolution.conflicts().chain(crowded).chain(unisolated).chain(unpublished).collect()
     }
 
     /// `GET /v1/pools`

@@ -1,6 +1,6 @@
 //! Decides whether a pool may be created or removed, and chooses its prefix. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
@@ -43,15 +43,13 @@ pub(crate) enum PoolError {
 pub(super) struct Holders {
     pub(super) pods: BTreeMap<Ipv4Addr, String>,
     pub(super) nodes: BTreeMap<Ipv4Addr, String>,
+    /// The pods that their nodes isolate, by pool. Only a creation needs them.
+    pub(super) members: BTreeSet<(PoolId, Ipv4Addr)>,
 }
 
 impl Holders {
     pub(super) fn pods_in(&self, cidr: Ipv4Net) -> impl Iterator<Item = (&Ipv4Addr, &String)> {
         self.pods.range(cidr.network()..=cidr.broadcast())
-    }
-
-    fn first_in(&self, cidr: Ipv4Net) -> Option<(&Ipv4Addr, &String)> {
-        self.pods_in(cidr).chain(self.nodes.range(cidr.network()..=cidr.broadcast())).next()
     }
 }
 
@@ -112,12 +110,14 @@ impl Planner<'_> {
         if let Some(other) = self.resolution.all.iter().find(|other| other.definition.overlaps(cidr)) {
             return Err(PoolError::Overlap { cidr, other: other.definition.clone() });
         }
-        match self.holders.first_in(cidr) {
-            // A forced removal can be undone while the pool's pods still run.
-            Some((address, holder)) if !self.catalog.was_removed(&definition) => {
-                Err(PoolError::Leased { cidr, address: *address, holder: holder.clone() })
-            }
-            _ => Ok(definition),
+        // A forced removal can be undone while the pool's pods still run.
+        let (id, was_removed) = (definition.id(), self.catalog.was_removed(&definition));
+        let may_stay =
+            |address: Ipv4Addr| was_removed && (!definition.isolated || self.holders.members.contains(&(id, address)));
+        let pod = self.holders.pods_in(cidr).find(|(address, _)| !may_stay(**address));
+        match pod.or_else(|| self.holders.nodes.range(cidr.network()..=cidr.broadcast()).next()) {
+            Some((address, holder)) => Err(PoolError::Leased { cidr, address: *address, holder: holder.clone() }),
+            None => Ok(definition),
         }
     }
 

@@ -126,6 +126,32 @@ fn the_catalog_is_bounded_and_still_converges() {
 }
 
 #[test]
+fn an_entry_with_the_last_revision_does_not_prevent_removal() {
+    let (db, forged) = (definition("db", "10.40.0.0/24", true), definition("forged", "10.41.0.0/24", false));
+    let encoded = meshwork_wire::frame::encode(&vec![(forged.id(), (u64::MAX, Some(forged.clone())))]);
+    let mut nodes = vec![Catalog::decode(RANGE, &encoded).unwrap(); 2];
+    nodes[0].insert(db.clone());
+    converge(&mut nodes);
+    assert_eq!(nodes[1].definitions().count(), 2);
+    nodes[1].remove(&db);
+    nodes[1].remove(&forged);
+    converge(&mut nodes);
+    assert!(nodes.iter().all(|node| node.definitions().next().is_none()));
+}
+
+#[test]
+fn a_removed_isolated_pool_returns_only_around_its_own_pods() {
+    let (db, address) = (definition("db", "10.40.0.0/24", true), Ipv4Addr::new(10, 40, 0, 5));
+    let request = PoolRequest { cidr: Some(db.cidr), isolated: true, ..named("db") };
+    let mut catalog = Catalog::new(RANGE);
+    catalog.remove(&db);
+    let mut holders = Holders { pods: [(address, "pod a".to_owned())].into(), ..Holders::default() };
+    assert!(matches!(create(RANGE, &mut catalog, &holders, &request), Err(PoolError::Leased { .. })));
+    holders.members.insert((db.id(), address));
+    assert_eq!(create(RANGE, &mut catalog, &holders, &request), Ok(db));
+}
+
+#[test]
 fn invalid_entries_are_ignored() {
     let mut sender = Catalog::new(RANGE);
     for (name, cidr) in
@@ -212,7 +238,14 @@ fn a_node_vouches_only_for_members_in_its_own_blocks() {
     let ([owner, other], cidr, pod) = ([1, 2].map(|id| PeerId([id; 16])), net("10.32.0.0/24"), lease("a", 5));
     let view = ring(&[(owner, "10.32.0.0/26"), (other, "10.32.0.128/25")]);
     let members = [(pod.name, pod.pod.addresses)].into();
-    let exclusive = LocalPool { name: "db".to_owned(), cidr, members, is_active: true, has_outsiders: false };
+    let exclusive = LocalPool {
+        name: "db".to_owned(),
+        cidr,
+        members,
+        is_active: true,
+        has_outsiders: false,
+        unisolated: Vec::new(),
+    };
     let prefixes = |pool: &LocalPool, node| Members::of(pool).prefixes(&view, node, cidr);
     assert_eq!(prefixes(&exclusive, owner), [IpNet::V4(net("10.32.0.0/26"))]);
     for pool in [LocalPool { has_outsiders: true, ..exclusive.clone() }, LocalPool { is_active: false, ..exclusive }] {

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use meshwork_api::model::{PathKind, Paths};
+use meshwork_api::model::{Lease, PathKind, Paths};
 use meshwork_api::service::Services;
 use meshwork_api::trace::{TraceCause, TraceReport};
 use meshwork_lab::{Host, Lab, Ping};
@@ -171,4 +171,14 @@ spec: {podSelector: {}, ingress: [{ports: [{port: 80}]}]}
     let _controller = host.start_policy_controller(&["--policies", manifests.to_str().unwrap()]).unwrap();
     wait_until("the policy", || !connects(&both, &back, 81) && connects(&both, &back, 80));
     assert!(!connects(&front, &back, 80), "the policy allows this, but the pool does not");
+
+    // Another plugin would create this lease's link, so the rules must match its addresses.
+    let request = serde_json::json!({
+        "sandbox": "unlinked", "interface": "net1", "netns": host.sandbox("front").netns, "pool": "back", "address_only": true,
+    });
+    let lease: Lease = host.api().post("/v1/pods", &request).unwrap();
+    wait_until("the rules for an address-only lease", || {
+        let rules = host.exec(["nft", "list", "chain", "inet", "meshwork", "isolation"]).unwrap_or_default();
+        ["from", "to"].iter().all(|side| rules.contains(&format!("{} : jump isolated_{side}_", lease.addresses[0])))
+    });
 }

@@ -367,7 +367,7 @@ fn single_and_floating_addresses_wait_for_the_last_released_node() {
 
     installations.install(3, released("meshd"));
     lab.host(3).restart().unwrap();
-    let warnings = ["a fixed address split off", "cannot reach the floating address 10.32.0.10"];
+    let warnings = ["a fixed address or a pool split off", "cannot reach the floating address 10.32.0.10"];
     let warns = |status: &Status| warnings.iter().all(|text| status.reasons.iter().any(|reason| reason.contains(text)));
     wait_until("a warning about the downgraded node", || lab.host(2).get("/v1/status"), warns);
     wait_for_replies("10.32.9.9");
