@@ -185,6 +185,7 @@ spec:
         env: &cluster
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         # On some distributions, root does not own the CNI plugin directory.
         securityContext: &files { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
         volumeMounts:

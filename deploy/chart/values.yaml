@@ -61,6 +61,9 @@ policy:
 metrics:
   # Serve Prometheus metrics on the node's address instead of only on loopback.
   exposed: false
+  # The TCP ports of meshd and mesh-npc for metrics and health checks. Weave Net occupies the defaults.
+  daemonPort: 6782
+  policyPort: 6781
   # Create a PodMonitor and alerting rules. Both require the Prometheus Operator.
   podMonitor: false
   alerts: false

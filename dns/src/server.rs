@@ -94,7 +94,7 @@ impl Dns {
     /// # Errors
     /// The thread cannot be started. Bind failures are retried, and reported by [`Dns::status`].
     pub fn start(config: Config, held: &BTreeSet<IpAddr>) -> io::Result<Self> {
-        Self::spawn(config, held, None)
+        Self::spawn(config, held, None, &[])
     }
 
     /// Like [`Self::start`], and caches the cluster zone in `state_dir` for restarts during an API server outage.
@@ -102,7 +102,20 @@ impl Dns {
     /// # Errors
     /// The thread cannot be started.
     pub fn start_with_cache(config: Config, held: &BTreeSet<IpAddr>, state_dir: &Path) -> io::Result<Self> {
-        Self::spawn(config, held, Some(state_dir.join(CACHE_DIRECTORY)))
+        Self::start_with_aliases(config, held, state_dir, &[])
+    }
+
+    /// Like [`Self::start_with_cache`], and also serves the mesh zone under each of the domains `aliases`.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start_with_aliases(
+        config: Config,
+        held: &BTreeSet<IpAddr>,
+        state_dir: &Path,
+        aliases: &[WireName],
+    ) -> io::Result<Self> {
+        Self::spawn(config, held, Some(state_dir.join(CACHE_DIRECTORY)), aliases)
     }
 
     /// Removes the cached cluster zone.
@@ -110,12 +123,18 @@ impl Dns {
         DiskCache::purge(&state_dir.join(CACHE_DIRECTORY));
     }
 
-    fn spawn(config: Config, held: &BTreeSet<IpAddr>, cache: Option<PathBuf>) -> io::Result<Self> {
+    fn spawn(
+        config: Config,
+        held: &BTreeSet<IpAddr>,
+        cache: Option<PathBuf>,
+        aliases: &[WireName],
+    ) -> io::Result<Self> {
         let servers: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
         let taken = held.iter().copied().filter(|address| config.cluster.is_some() && !servers.contains(address));
         let taken = ClusterDns::taken(taken.collect());
         let cluster_domain = config.cluster.as_ref().map(|cluster| cluster.domain.clone());
         let book = Arc::new(ZoneStore::new(config.domain.clone(), cluster_domain, config.ranges.clone(), servers));
+        book.change(|zones| zones.aliases = aliases.to_vec());
         let forwarder = Arc::new(Forwarder::new(config.upstreams.clone(), config.resolv_conf.clone()));
         let handler = Handler { book: Arc::clone(&book), forwarder };
         let responder = Arc::new(Responder::new(handler));
@@ -150,6 +169,22 @@ impl Dns {
     #[must_use]
     pub const fn domain(&self) -> &WireName {
         &self.config.domain
+    }
+
+    /// Further domains under which the mesh zone is served.
+    #[must_use]
+    pub fn aliases(&self) -> Vec<WireName> {
+        self.book.read(|zones| zones.aliases.clone())
+    }
+
+    /// Rewrites a name under one of the [`Self::aliases`] to the mesh's domain. Other text is returned unchanged.
+    #[must_use]
+    pub fn without_alias(&self, text: &str) -> String {
+        let rewritten = WireName::parse(text).ok().and_then(|name| {
+            let within = self.book.read(|zones| zones.in_alias(name.as_bytes()).map(|(_, within)| within))?;
+            WireName::of(crate::name::labels(within)).below(self.domain())
+        });
+        rewritten.map_or_else(|| text.to_owned(), |name| name.to_string())
     }
 
     /// The domain of the cluster zone, on Kubernetes.

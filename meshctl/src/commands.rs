@@ -115,6 +115,9 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             crate::rotation::rotate(global, &client, arguments)
         }
         Command::Secret { command: SecretCommand::Status } => crate::rotation::status(global, &client, global.wait),
+        Command::Migrate(_) => anyhow::bail!(
+            "`migrate` works on a cluster; install this binary as kubectl-meshwork and run `kubectl meshwork migrate`"
+        ),
         Command::Version => version(global, &client),
         Command::Completion { shell } => {
             let mut script = Vec::new();

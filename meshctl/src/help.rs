@@ -7,7 +7,7 @@ use crate::cli::Command;
 
 /// `scripts/man-pages` and the reference generator find subcommands under headings that end with "commands:".
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Setup", &["check", "join", "token", "invite", "leave", "secret"]),
+    ("Setup", &["check", "join", "token", "invite", "leave", "secret", "migrate"]),
     (
         "Diagnostic",
         &[

@@ -58,6 +58,23 @@ impl ClusterNetworks {
         PodNetwork { ranges, family, source: format!("{source}{notes}") }
     }
 
+    /// An IPv4 range for a mesh that runs beside a pod network with the ranges `old`.
+    #[must_use]
+    pub fn unused_range(&self, old: &[IpNet]) -> Option<IpNet> {
+        FALLBACKS.into_iter().map(IpNet::V4).find(|range| self.objection(range, old).is_none())
+    }
+
+    /// Why such a mesh cannot use `range`.
+    #[must_use]
+    pub fn objection(&self, range: &IpNet, old: &[IpNet]) -> Option<String> {
+        let lengths = Family::of(range).supported_lengths();
+        if !lengths.contains(&range.prefix_len()) {
+            return Some(format!("the prefix length must be {} to {}", lengths.start(), lengths.end()));
+        }
+        let used = old.iter().chain(self.occupied()).find(|used| used.contains(range) || range.contains(*used))?;
+        Some(format!("it overlaps {used}, which the old pod network, a Service or a node uses"))
+    }
+
     fn pod_cidrs(&self) -> (Vec<IpNet>, &'static str) {
         if let Some((source, cidrs)) = self.declared.first_key_value() {
             (cidrs.clone(), source.description())

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 pub use objects::{CONFIG_MAPS, ClusterNetworks, SYSTEM_NAMESPACE, controller_manager_pod};
 
+/// The Node label that is `true` once a migration has moved the node's new pods to the mesh.
+pub const MIGRATED_LABEL: &str = "meshwork/migrated";
+
 /// The addresses that pods get. The default leaves both decisions to `meshd`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -18,3 +18,6 @@ nodeSelector: { kubernetes.io/os: linux }
 # SELinux denies ordinary containers access to host resources.
 securityContext: { seLinuxOptions: { type: spc_t, level: s0 } }
 {{- end -}}
+
+{{- define "daemon-port" -}}{{ .Values.metrics.daemonPort | default 6782 }}{{- end -}}
+{{- define "policy-port" -}}{{ .Values.metrics.policyPort | default 6781 }}{{- end -}}

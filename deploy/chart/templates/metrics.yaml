@@ -8,7 +8,7 @@ metadata:
 spec:
   clusterIP: None
   selector: { app.kubernetes.io/name: meshwork, app.kubernetes.io/component: node }
-  ports: [{ name: metrics, port: 6782 }]
+  ports: [{ name: metrics, port: {{ include "daemon-port" . }} }]
 {{- end }}
 {{- if .Values.metrics.podMonitor }}
 ---
@@ -24,8 +24,8 @@ spec:
   - path: /metrics
     relabelings:
     # The pod declares no ports, because with hostNetwork Kubernetes would reserve them as host ports.
-    - { sourceLabels: [__meta_kubernetes_pod_ip], targetLabel: __address__, replacement: "${1}:6782" }
-    - { sourceLabels: [__meta_kubernetes_pod_ip], regex: "(.*:.*)", targetLabel: __address__, replacement: "[${1}]:6782" }
+    - { sourceLabels: [__meta_kubernetes_pod_ip], targetLabel: __address__, replacement: "${1}:{{ include "daemon-port" . }}" }
+    - { sourceLabels: [__meta_kubernetes_pod_ip], regex: "(.*:.*)", targetLabel: __address__, replacement: "[${1}]:{{ include "daemon-port" . }}" }
     - { sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node }
 {{- end }}
 {{- if .Values.metrics.alerts }}

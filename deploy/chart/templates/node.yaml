@@ -32,6 +32,7 @@ spec:
         {{- end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
@@ -94,7 +95,12 @@ spec:
         {{- end }}
         {{- if .Values.metrics.exposed }}
         - { name: HOST, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-        - { name: MESHD_METRICS_LISTEN, value: "$(HOST)" }
+        - { name: MESHD_METRICS_LISTEN, value: "$(HOST){{ if ne (include "daemon-port" .) "6782" }}:{{ include "daemon-port" . }}{{ end }}" }
+        {{- else if ne (include "daemon-port" .) "6782" }}
+        - { name: MESHD_METRICS_LISTEN, value: "127.0.0.1:{{ include "daemon-port" . }}" }
+        {{- end }}
+        {{- if ne (include "policy-port" .) "6781" }}
+        - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }
         {{- end }}
         {{- if not .Values.policy.enabled }}
         - { name: MESHD_POLICY_WAIT, value: none }
@@ -117,10 +123,10 @@ spec:
           # The old daemon answers this probe until the takeover completes. minReadySeconds is not used, because with it
           # Kubernetes 1.34 may never terminate the old pod.
           initialDelaySeconds: 10
-          httpGet: { path: /readyz, port: 6782{{ if not .Values.metrics.exposed }}, host: 127.0.0.1{{ end }} }
+          httpGet: { path: /readyz, port: {{ include "daemon-port" . }}{{ if not .Values.metrics.exposed }}, host: 127.0.0.1{{ end }} }
           periodSeconds: 5
         livenessProbe:
-          httpGet: { path: /healthz, port: 6782{{ if not .Values.metrics.exposed }}, host: 127.0.0.1{{ end }} }
+          httpGet: { path: /healthz, port: {{ include "daemon-port" . }}{{ if not .Values.metrics.exposed }}, host: 127.0.0.1{{ end }} }
           initialDelaySeconds: 30
           failureThreshold: 6
         resources: {{- toYaml .Values.resources.daemon | nindent 10 }}

@@ -31,15 +31,18 @@ spec:
         - { name: MESH_NPC_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
         - { name: MESH_NPC_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+        {{- if ne (include "policy-port" .) "6781" }}
+        - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }
+        {{- end }}
         securityContext:
           capabilities:
             drop: [ALL]
             add: [NET_ADMIN] # nftables and conntrack
         readinessProbe:
-          httpGet: { path: /readyz, port: 6781, host: 127.0.0.1 }
+          httpGet: { path: /readyz, port: {{ include "policy-port" . }}, host: 127.0.0.1 }
           periodSeconds: 5
         livenessProbe:
-          httpGet: { path: /healthz, port: 6781, host: 127.0.0.1 }
+          httpGet: { path: /healthz, port: {{ include "policy-port" . }}, host: 127.0.0.1 }
           initialDelaySeconds: 30
           failureThreshold: 6
         resources: {{- toYaml .Values.resources.policy | nindent 10 }}

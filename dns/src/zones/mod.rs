@@ -32,6 +32,8 @@ pub struct Zones {
     pub services: ServicesZone,
     /// The Kubernetes zone, if configured.
     pub(crate) cluster: Option<ClusterZone>,
+    /// Further domains of the mesh zone.
+    pub(crate) aliases: Vec<WireName>,
     /// The overlay ranges, whose reverse lookups are never forwarded.
     ranges: Vec<IpNet>,
 }
@@ -57,7 +59,7 @@ impl ZoneStore {
     #[must_use]
     pub fn new(domain: WireName, cluster_domain: Option<WireName>, ranges: Vec<IpNet>, servers: Vec<IpAddr>) -> Self {
         let (mesh, cluster) = (MeshZone::new(domain, servers), cluster_domain.map(ClusterZone::new));
-        let zones = Zones { mesh, services: ServicesZone::default(), cluster, ranges };
+        let zones = Zones { mesh, services: ServicesZone::default(), cluster, aliases: Vec::new(), ranges };
         Self { zones: RwLock::new(zones), generation: AtomicU64::new(1) }
     }
 
@@ -87,7 +89,8 @@ impl ZoneStore {
     /// The number of trailing addresses excluded from rotation.
     pub(crate) fn pinned(&self, name: &[u8], kind: RecordType) -> usize {
         self.read(|zones| {
-            strip_zone(name, zones.mesh.domain().as_bytes()).map_or(0, |within| zones.mesh.pinned(within, kind))
+            let within = strip_zone(name, zones.mesh.domain().as_bytes()).or_else(|| Some(zones.in_alias(name)?.1));
+            within.map_or(0, |within| zones.mesh.pinned(within, kind))
         })
     }
 
@@ -99,9 +102,19 @@ impl ZoneStore {
 }
 
 impl Zones {
+    /// The most specific alias that contains a name, and the name relative to it. The other zones take precedence.
+    pub(crate) fn in_alias<'a>(&self, name: &'a [u8]) -> Option<(&WireName, &'a [u8])> {
+        let containing = self.aliases.iter().filter_map(|alias| Some((alias, strip_zone(name, alias.as_bytes())?)));
+        let found = containing.min_by_key(|(_, within)| within.len())?;
+        let mut others = [self.mesh.domain(), self.services.domain()]
+            .into_iter()
+            .chain(self.cluster.as_ref().map(ClusterZone::domain));
+        others.all(|domain| strip_zone(name, domain.as_bytes()).is_none()).then_some(found)
+    }
+
     fn of(&self, name: &[u8]) -> ZoneName {
         let lies_in = |domain: &WireName| strip_zone(name, domain.as_bytes()).is_some();
-        if lies_in(self.mesh.domain()) || lies_in(self.services.domain()) {
+        if lies_in(self.mesh.domain()) || lies_in(self.services.domain()) || self.in_alias(name).is_some() {
             ZoneName::Mesh
         } else if self.cluster.as_ref().is_some_and(|cluster| lies_in(cluster.domain())) {
             ZoneName::Cluster
@@ -113,11 +126,24 @@ impl Zones {
     }
 
     fn find(&self, name: &[u8], kind: RecordType, serial: u32) -> Option<Reply> {
-        if let Some(within) = strip_zone(name, self.mesh.domain().as_bytes()) {
+        let in_mesh = |within: &[u8]| {
             let reply = self.mesh.find(within, name, kind, serial);
             let is_unknown = reply.code != ResponseCode::NoError;
             let of_service = || self.services.find_in_cluster(self.mesh.apex(serial), within, name, kind);
-            return Some(is_unknown.then(of_service).flatten().unwrap_or(reply));
+            is_unknown.then(of_service).flatten().unwrap_or(reply)
+        };
+        if let Some(within) = strip_zone(name, self.mesh.domain().as_bytes()) {
+            return Some(in_mesh(within));
+        }
+        if let Some((alias, within)) = self.in_alias(name) {
+            let mut reply = in_mesh(within);
+            // Resolvers discard an SOA record from outside the queried zone.
+            for record in reply.answers.iter_mut().chain(&mut reply.authorities) {
+                if record.record_type() == RecordType::SOA {
+                    record.name = alias.to_name();
+                }
+            }
+            return Some(reply);
         }
         if let Some(within) = strip_zone(name, self.services.domain().as_bytes()) {
             let reply = self.services.find(self.mesh.apex(serial), within, name, kind);

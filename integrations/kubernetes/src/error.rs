@@ -53,6 +53,25 @@ pub(crate) enum ClusterError {
     /// The proposed or stored ring entry is invalid.
     #[error("{0}")]
     Entry(String),
+    /// A connection of the migration's probe failed.
+    #[error("cannot connect to {target}: {source}; check the network policies of this namespace")]
+    Probe {
+        /// The address or name.
+        target: String,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// An iptables program failed.
+    #[error("{program} failed: {cause}; correct that and run the command again")]
+    Firewall {
+        /// The program's name.
+        program: String,
+        /// Its error output.
+        cause: String,
+    },
+    /// A kernel object could not be listed or removed.
+    #[error(transparent)]
+    Kernel(#[from] meshwork_sys::Error),
     /// The async runtime or standard input failed.
     #[error(transparent)]
     Io(#[from] io::Error),

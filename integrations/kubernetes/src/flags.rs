@@ -53,6 +53,10 @@ pub(crate) enum Command {
     Leave(LeaveArgs),
     /// Remove Meshwork's files from this host
     Uninstall(UninstallArgs),
+    /// Test a connection between two pods (run by `kubectl meshwork migrate`)
+    Probe(crate::migration::probe::ProbeArgs),
+    /// Remove another pod network's interfaces, rules and files from this host (run by `kubectl meshwork migrate`)
+    RemoveCni(crate::migration::remove::RemoveArgs),
 }
 
 /// The host's CNI directories.
@@ -113,6 +117,10 @@ pub(crate) struct FollowArgs {
     /// Create ServiceImports and EndpointSlices for exported Services (requires the Multi-Cluster Services API)
     #[arg(long, env = "MESH_CLUSTER_IMPORTS", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) imports: bool,
+
+    /// Leave new pods on flannel or Weave Net, whose pod CIDR this is, until the Node is labelled meshwork/migrated=true
+    #[arg(long, env = "MESHD_MIGRATE_FROM", value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) migrate_from: Vec<ipnet::IpNet>,
 }
 
 #[derive(Debug, Args)]

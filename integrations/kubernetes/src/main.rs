@@ -10,6 +10,7 @@
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
 //! - [`services`]: exports and imports Services
 //! - [`leave`]: hands over address blocks before a node is deleted
+//! - [`migration`]: supports `kubectl meshwork migrate` on the node
 //! - [`uninstall`]: removes the installed files
 
 mod cni;
@@ -18,6 +19,7 @@ mod error;
 mod files;
 mod flags;
 mod leave;
+mod migration;
 mod network;
 mod pod_network;
 mod prepare;
@@ -67,6 +69,8 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
                 reconcile::run(connect(server()?).await?.client, Monitor::new(&server()?), args).await
             }
             Command::Leave(args) => leave::leave(connect(server()?).await?.client, &args).await,
+            Command::Probe(args) => migration::probe::run(&args).await,
+            Command::RemoveCni(args) => migration::remove::run(&args),
             Command::Uninstall(args) => uninstall::uninstall(&args).await,
         }
     })

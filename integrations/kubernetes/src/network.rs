@@ -1,13 +1,13 @@
 //! The CNI configuration list. It is written last, because the runtime considers the network ready once it exists.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::cni::{self, CHAINED, Plugins};
 use crate::error::ClusterError;
-use crate::files::{PUBLIC, put};
+use crate::files::{PUBLIC, put, remove};
 use crate::flags::CniDirectories;
 
 /// File name of the plugin.
@@ -16,16 +16,29 @@ pub(crate) const PLUGIN: &str = "mesh-cni";
 /// Runtimes load the first file in name order.
 const LIST: &str = "10-meshwork.conflist";
 
-/// Path of the configuration list.
-pub(crate) fn list_path(runtime: &CniDirectories) -> PathBuf {
-    runtime.networks.join(LIST)
+/// The list's name during a migration: after that of Multus, and before those of flannel and Weave Net.
+const OVERRIDING_LIST: &str = "05-meshwork.conflist";
+
+/// Removes the configuration list.
+pub(crate) fn withdraw(runtime: &CniDirectories) -> Result<(), ClusterError> {
+    [LIST, OVERRIDING_LIST].iter().try_for_each(|name| remove(&runtime.networks.join(name)))
 }
 
 /// Installs the configuration list, or restores it if it was changed or removed.
-pub(crate) fn install(runtime: &CniDirectories, socket: &Path, plugins: &Plugins) -> Result<bool, ClusterError> {
+pub(crate) fn install(
+    runtime: &CniDirectories,
+    socket: &Path,
+    plugins: &Plugins,
+    overrides: bool,
+) -> Result<bool, ClusterError> {
     let mut list = list(socket, |plugin| plugins.has(plugin));
     plugins.set_versions(&mut list);
-    put(&list_path(runtime), format!("{list:#}\n").as_bytes(), PUBLIC)
+    let name = if overrides { OVERRIDING_LIST } else { LIST };
+    let changed = put(&runtime.networks.join(name), format!("{list:#}\n").as_bytes(), PUBLIC)?;
+    if !overrides && runtime.networks.join(OVERRIDING_LIST).exists() {
+        remove(&runtime.networks.join(OVERRIDING_LIST))?;
+    }
+    Ok(changed)
 }
 
 /// Returns a warning if another CNI configuration takes precedence.

@@ -8,10 +8,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::ClusterError;
 use crate::files::remove;
 use crate::flags::UninstallArgs;
-use crate::network::{PLUGIN, list_path};
+use crate::network::{PLUGIN, withdraw};
 
 pub(crate) async fn uninstall(args: &UninstallArgs) -> Result<(), ClusterError> {
-    remove(&list_path(&args.runtime))?;
+    withdraw(&args.runtime)?;
     remove(&args.runtime.plugins.join(PLUGIN))?;
     for folder in [&args.state_dir, &args.run_dir] {
         empty(folder)?;

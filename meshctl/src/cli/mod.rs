@@ -287,6 +287,11 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: SecretCommand,
     },
+    /// Replace Weave Net or flannel on Kubernetes, as `kubectl meshwork migrate`
+    ///
+    /// Only `start`, `rollback` and `finish` change the cluster. --timeout limits each drain and each wait, and defaults
+    /// to 10 minutes.
+    Migrate(crate::kubectl::MigrateArguments),
     /// Show the client and daemon versions
     Version,
     /// Print a shell completion script

@@ -131,13 +131,13 @@ fn check_prerequisites(node: &Value, range: Ipv4Net) -> Result<String, String> {
         return Err(overlap(range, "node address", text(inside)));
     }
     if condition(node, "Ready").is_some_and(|ready| ready["status"] == "True") {
-        return Err("a CNI plugin is already installed; remove it and its file in /etc/cni/net.d".to_owned());
+        return Err("a CNI plugin is already installed; see `kubectl meshwork migrate`, or remove it and its file in /etc/cni/net.d".to_owned());
     }
     Ok(format!("Linux {linux}, {architecture}, no CNI plugin yet"))
 }
 
 /// Checks that all pods of a DaemonSet are ready and up to date.
-fn rolled_out(set: &Value) -> Result<String, String> {
+pub(super) fn rolled_out(set: &Value) -> Result<String, String> {
     let is_seen = set["status"]["observedGeneration"].as_u64() >= set["metadata"]["generation"].as_u64();
     let [wanted, ready, new] = ["desiredNumberScheduled", "numberReady", "updatedNumberScheduled"]
         .map(|key| set["status"][key].as_u64().unwrap_or_default());

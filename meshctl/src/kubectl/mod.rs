@@ -5,6 +5,7 @@
 
 mod flows;
 mod install;
+mod migrate;
 mod report;
 mod ui;
 
@@ -18,6 +19,7 @@ use serde_json::{Map, Value};
 use crate::cli::{self, CheckCommand, Cli, Format, Global};
 use crate::output::{print, text_to_stdout};
 use crate::subprocess;
+pub(crate) use migrate::MigrateArguments;
 
 /// The binary name by which kubectl finds the plugin.
 pub(crate) const NAME: &str = "kubectl-meshwork";
@@ -94,6 +96,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Report(arguments), _) => report::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Flows(arguments), _) => flows::run(&invocation, arguments),
+        (cli::Command::Migrate(arguments), _) => Ok(migrate::run(&invocation, &cli.global, arguments)),
         // Any node can manage the mesh's credentials.
         (cli::Command::Token(_) | cli::Command::Secret { .. }, None) => run_on_one(&invocation),
         // One node directs the test on all others.
@@ -139,7 +142,9 @@ impl Invocation {
             Some(_) if invocation.arguments.iter().any(|argument| argument == "-h" || argument == "--help") => {
                 Ok(invocation)
             }
-            Some("connectivity" | "flows" | "report" | "secret" | "token" | "trace" | "ui") => Ok(invocation),
+            Some("connectivity" | "flows" | "migrate" | "report" | "secret" | "token" | "trace" | "ui") => {
+                Ok(invocation)
+            }
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
                 bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
             }

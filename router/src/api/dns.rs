@@ -75,8 +75,9 @@ pub(super) async fn add(
     State(services): State<Services>,
     Body(mut change): Body<DnsRecordChange>,
 ) -> Reply<DnsRecordChange> {
-    let domain = server(&services)?.domain();
-    let name = relative(&change.name, domain)?;
+    let dns = server(&services)?;
+    let domain = dns.domain();
+    let name = relative(&dns.without_alias(&change.name), domain)?;
     if name.rsplit('.').next() == Some(NODES) || name.split('.').next() == Some(NEAREST) {
         let message = format!("cannot add {name}: the name is reserved");
         return Err(ApiError::bad_request(
@@ -111,7 +112,7 @@ pub(super) async fn remove(
     Body(change): Body<DnsRecordChange>,
 ) -> Reply<DnsRecordChange> {
     let dns = server(&services)?;
-    let (name, data) = (relative(&change.name, dns.domain())?, data(&change, dns.domain())?);
+    let (name, data) = (relative(&dns.without_alias(&change.name), dns.domain())?, data(&change, dns.domain())?);
     let (taken, kind) = (name.clone(), change.kind.as_deref().map(str::to_ascii_uppercase));
     let is_meant = move |given: &NameData| match &data {
         Some(data) => given == data,

@@ -69,6 +69,9 @@ pub struct HostSettings {
     pub allow_source: Vec<IpNet>,
 
     #[command(flatten)]
+    pub(crate) migration: super::migration::MigrationSettings,
+
+    #[command(flatten)]
     pub(crate) node_encryption: NodeEncryption,
 
     #[command(flatten)]

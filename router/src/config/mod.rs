@@ -8,6 +8,7 @@ mod dns;
 mod flags;
 mod help;
 mod host;
+mod migration;
 mod node_encryption;
 mod pods;
 mod proxy;

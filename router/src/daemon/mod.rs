@@ -85,6 +85,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     host.validate()?;
     let is_idle = flags.idle;
     let mut config = flags.resolve(&host_name())?;
+    host.migration.apply(&mut config)?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
     if is_idle {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -280,6 +281,7 @@ async fn assemble(
     let sink = Box::new(QueueSink(Arc::clone(&control_queue)));
     let tunnel = Tunnel::start_with(datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;
     tunnel.set_mirrors(&ProbeAddresses::of(config.range4, config.range6).map(|probe| (probe.pod, probe.mirror)));
+    tunnel.set_shared_sources(&settings.migration.migrate_from);
     let (reset_key, listen) = (reset_key(&identity), socket.local_address());
     let control = ControlEndpoint::start(
         &identity,
@@ -296,8 +298,8 @@ async fn assemble(
     let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, manage_firewall)?);
     let policy = PolicyGate::new(config.policy_wait, allocator.store().restored().policy_controller);
     kernel.protect_policy(policy.needs_interlock());
-    let dns =
-        config.dns.clone().map(|dns| Dns::start_with_cache(dns, &held, &config.state_dir)).transpose()?.map(Arc::new);
+    let start_dns = |dns| Dns::start_with_aliases(dns, &held, &config.state_dir, &settings.migration.dns_alias);
+    let dns = config.dns.clone().map(start_dns).transpose()?.map(Arc::new);
     if let Some(dns) = &dns {
         dns.allow(&underlay.addresses);
     }

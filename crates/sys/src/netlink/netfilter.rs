@@ -25,6 +25,8 @@ const DATAGRAM_LIMIT: usize = 64 * 1024;
 pub(super) enum Subsystem {
     Connections = 1,
     Log = 4,
+    /// IP sets.
+    IpSet = 6,
     Firewall = 10,
 }
 
@@ -45,8 +47,13 @@ pub(super) struct NetfilterSocket {
 impl NetfilterSocket {
     /// `operation` follows "failed to" in errors.
     pub(super) fn open(operation: &'static str) -> Result<Self> {
+        Self::open_protocol(NETLINK_NETFILTER, operation)
+    }
+
+    /// Generic netlink has the same framing, with a command and a version in the family header.
+    pub(super) fn open_protocol(protocol: isize, operation: &'static str) -> Result<Self> {
         let refused = |source| Error::refused(operation, source);
-        let mut socket = Socket::new(NETLINK_NETFILTER).map_err(refused)?;
+        let mut socket = Socket::new(protocol).map_err(refused)?;
         socket.bind_auto().map_err(refused)?;
         Ok(Self { socket, operation })
     }

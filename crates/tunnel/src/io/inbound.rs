@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use ipnet::IpNet;
 use meshwork_sys::udp::{Arrival, ReceiveBatch, UdpSocket};
 
 use crate::drops::Drop;
@@ -123,6 +124,8 @@ enum Delivery<'a> {
 struct SessionCache<'a> {
     session: &'a Arc<Session>,
     decryptor: Decryptor<'a>,
+    /// See [`crate::Tunnel::set_shared_sources`].
+    shared_sources: Option<Arc<[IpNet]>>,
     /// The last validated source and destination.
     admitted: Option<(IpAddr, IpAddr)>,
     /// The path on which the peer's packets arrive.
@@ -132,16 +135,36 @@ struct SessionCache<'a> {
 }
 
 impl<'a> SessionCache<'a> {
-    fn new(session: &'a Arc<Session>, lane: Lane) -> Self {
-        Self { session, decryptor: session.decryptor(lane), admitted: None, from: None, packets: 0, bytes: 0 }
+    fn new(session: &'a Arc<Session>, lane: Lane, shared: &Shared) -> Self {
+        let shared_sources = shared.shared_sources.get().cloned();
+        Self {
+            session,
+            decryptor: session.decryptor(lane),
+            shared_sources,
+            admitted: None,
+            from: None,
+            packets: 0,
+            bytes: 0,
+        }
     }
 
     /// Validates and counts a packet.
     fn admit(&mut self, table: &Table, packet: &[u8]) -> Result<(), Drop> {
-        admit(table, &mut self.admitted, self.session, packet)?;
+        match admit(table, &mut self.admitted, self.session, packet) {
+            Err(Drop::WrongSource) if self.has_shared_source(table, packet) => {}
+            verdict => verdict?,
+        }
         self.packets += 1;
         self.bytes += packet.len() as u64;
         Ok(())
+    }
+
+    fn has_shared_source(&self, table: &Table, packet: &[u8]) -> bool {
+        let Some((ranges, (source, destination))) = self.shared_sources.as_ref().zip(addresses(packet)) else {
+            return false;
+        };
+        let is_unowned = table.routes.owner(source).is_none() && !table.routes.is_local(source);
+        is_unowned && table.routes.is_local(destination) && ranges.iter().any(|range| range.contains(&source))
     }
 
     fn settle(self, milliseconds: u64) {
@@ -359,7 +382,7 @@ impl Receiver<'_> {
         {
             let session = table.sessions.get(&header.index).ok_or(Drop::UnknownSession)?;
             self.settle(current);
-            *current = Some(SessionCache::new(session, Lane::of(header)));
+            *current = Some(SessionCache::new(session, Lane::of(header), self.shared));
         }
         current.as_mut().ok_or(Drop::UnknownSession)
     }

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
+use ipnet::IpNet;
 use meshwork_sys::tun::Tun;
 use meshwork_sys::udp::UdpSocket;
 use meshwork_sys::wake::Wake;
@@ -94,6 +95,8 @@ pub(crate) struct Shared {
     pub(crate) multicast: Option<MulticastForwarder>,
     /// See [`crate::Tunnel::set_mirrors`].
     pub(crate) mirrors: OnceLock<Vec<(IpAddr, IpAddr)>>,
+    /// See [`crate::Tunnel::set_shared_sources`].
+    pub(crate) shared_sources: OnceLock<Arc<[IpNet]>>,
     pub(crate) streams: OnceLock<Arc<dyn StreamSink>>,
     /// Read-locked while another thread processes a stream's datagrams, so that a pause can wait for it.
     pub(crate) stream_readers: RwLock<()>,

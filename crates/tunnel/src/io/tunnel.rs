@@ -121,6 +121,7 @@ impl Tunnel {
             stopping: AtomicBool::new(false),
             events,
             mirrors: OnceLock::new(),
+            shared_sources: OnceLock::new(),
             streams: OnceLock::new(),
             stream_readers: Default::default(),
             failure: OnceLock::new(),
@@ -175,6 +176,14 @@ impl Tunnel {
     /// drops other packets to `mirror`. Only the first call has an effect.
     pub fn set_mirrors(&self, pairs: &[(IpAddr, IpAddr)]) {
         self.shared.mirrors.get_or_init(|| pairs.to_vec());
+    }
+
+    /// Accepts unicast packets from any peer if their source is in one of these ranges and no node owns it. Only the first
+    /// call with any ranges has an effect.
+    pub fn set_shared_sources(&self, ranges: &[IpNet]) {
+        if !ranges.is_empty() {
+            self.shared.shared_sources.get_or_init(|| ranges.into());
+        }
     }
 
     /// Sends datagrams for [`crate::stream_address`]es to `sink`, and returns the input for the other direction. Only the

@@ -4,4 +4,4 @@ mod plugins;
 mod precedence;
 
 pub(crate) use plugins::{CHAINED, Plugins};
-pub(crate) use precedence::conflict;
+pub(crate) use precedence::{conflict, main_plugin_type};

@@ -12,9 +12,7 @@ const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
 /// Describes the fault if the file `first` does not lead to the file `ours`.
 pub(crate) fn conflict(directory: &Path, first: &str, ours: &str) -> Option<String> {
-    let file = File::open(directory.join(first)).ok();
-    let config = file.and_then(|file| serde_json::from_reader(BufReader::new(file.take(MAX_CONFIG_BYTES))).ok());
-    let config: Value = config.unwrap_or_default();
+    let config = read(&directory.join(first));
     let plugin = main_plugin(&config);
     let remedy = match plugin["type"].as_str() {
         Some(PLUGIN) => return None,
@@ -26,6 +24,17 @@ pub(crate) fn conflict(directory: &Path, first: &str, ours: &str) -> Option<Stri
         _ => "remove that file and its network plugin",
     };
     Some(format!("new pods are not on the mesh: the CNI configuration {first} takes precedence over {ours}; {remedy}"))
+}
+
+/// The `type` of the first plugin in a configuration file.
+pub(crate) fn main_plugin_type(path: &Path) -> Option<String> {
+    main_plugin(&read(path))["type"].as_str().map(str::to_owned)
+}
+
+/// Null if the file is unreadable or invalid.
+fn read(path: &Path) -> Value {
+    let file = File::open(path).ok();
+    file.and_then(|file| serde_json::from_reader(BufReader::new(file.take(MAX_CONFIG_BYTES))).ok()).unwrap_or_default()
 }
 
 fn main_plugin(config: &Value) -> &Value {

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::POLL_INTERVAL;
 use crate::files::{PUBLIC, remove, replace};
 use crate::flags::{CniDirectories, NodeArgs};
+use crate::migration::gate::{Gate, Mode};
 use crate::network::conflicting_config;
 use crate::prepare::{CACHED_REVISION, revision};
 
@@ -29,6 +30,7 @@ pub(super) async fn report(
     cni: CniDirectories,
     socket: PathBuf,
     cni_fault: watch::Receiver<Option<String>>,
+    gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
     let (mut outdated, mut has_reported) = (None, false);
@@ -43,7 +45,10 @@ pub(super) async fn report(
             health.blocks_rollout = true;
         }
         health.faults.extend(cni_fault.borrow().clone());
-        health.faults.extend(conflicting_config(&cni));
+        // During a migration, `kubectl meshwork migrate` checks which network new pods join.
+        if gate.mode(&cni.networks) == Mode::Normal {
+            health.faults.extend(conflicting_config(&cni));
+        }
         let has_faults = health.blocks_rollout || !health.faults.is_empty();
         let written = match (has_faults, has_reported) {
             (true, _) => replace(&path, serde_json::json!(health).to_string().as_bytes(), PUBLIC),

@@ -35,6 +35,7 @@ use self::report::Reporter;
 use crate::cni::Plugins;
 use crate::error::ClusterError;
 use crate::flags::FollowArgs;
+use crate::migration::gate::{Gate, Mode};
 use crate::network;
 use crate::services;
 
@@ -90,6 +91,8 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
     let (listener, demand) = (known.clone(), Demand::default());
     let watch = Watch::new(nodes.clone()).fields(&["metadata.uid", "status.addresses"]).heartbeat().monitored(&monitor);
     meshwork_supervisor::spawn("Node watch", watch.run_on_demand(demand.clone(), move |event| listener.apply(event)));
+    let is_migrating = !args.migrate_from.is_empty();
+    let gate = if is_migrating { Gate::watch(client.clone(), &monitor, &args.place.node) } else { Gate::default() };
     let (cni_fault, latest_cni_fault) = watch::channel(None);
     meshwork_supervisor::spawn(
         "health report",
@@ -100,6 +103,7 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
             args.runtime.clone(),
             args.socket.clone(),
             latest_cni_fault,
+            gate.clone(),
         ),
     );
     let (mut terminated, mut reporter) =
@@ -120,6 +124,8 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         refreshed_at: Instant::now(),
         plugins: Plugins::default(),
         cni_fault,
+        gate,
+        mode: Mode::Unknown,
     };
     loop {
         // The daemon client and file I/O block.
@@ -144,7 +150,10 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         }
         // After a timeout, the next pass retries.
         let _ = timeout(API_SERVER_TIMEOUT, async {
-            reporter.report(status, reconciler.plugins.warning()).await;
+            // A node on the old network stays schedulable whatever the state of meshd.
+            if matches!(reconciler.mode, Mode::Normal | Mode::Override) {
+                reporter.report(status, reconciler.plugins.warning()).await;
+            }
             reporter.report_pods(&quarantined).await;
         })
         .await;
@@ -205,11 +214,21 @@ struct Reconciler {
     plugins: Plugins,
     /// Why the CNI configuration could not be written.
     cni_fault: watch::Sender<Option<String>>,
+    gate: Gate,
+    /// The verdict of `gate` in the last pass.
+    mode: Mode,
 }
 
 impl Reconciler {
     /// Polls the daemon and applies the resulting changes.
     fn pass(&mut self, nodes: Option<&Nodes>) -> PassResult {
+        self.mode = self.gate.mode(&self.args.runtime.networks);
+        // A rollback must work without the daemon.
+        if self.mode == Mode::Withhold
+            && let Err(error) = network::withdraw(&self.args.runtime)
+        {
+            tracing::error!("cannot remove the CNI configuration {error}; make the directory writable");
+        }
         let status = match self.daemon.get::<Status>("/v1/status") {
             Ok(status) => status,
             error => return PassResult { status: error, gone: Vec::new(), quarantined: Vec::new() },
@@ -227,7 +246,7 @@ impl Reconciler {
             let leases = self.daemon.get::<Leases>("/v1/pods").map(|leases| leases.leases).unwrap_or_default();
             quarantined.extend(leases.into_iter().filter(|lease| lease.lost_to.is_some()));
         }
-        if status.ready {
+        if status.ready && matches!(self.mode, Mode::Normal | Mode::Override) {
             self.install_cni_config();
         }
         PassResult { status: Ok(status), gone, quarantined }
@@ -235,7 +254,8 @@ impl Reconciler {
 
     fn install_cni_config(&mut self) {
         self.plugins.scan(&self.args.runtime.plugins);
-        let installed = network::install(&self.args.runtime, &self.args.socket, &self.plugins);
+        let installed =
+            network::install(&self.args.runtime, &self.args.socket, &self.plugins, self.mode == Mode::Override);
         if matches!(installed, Ok(true)) {
             tracing::info!("installed the CNI configuration");
         }

@@ -12,7 +12,7 @@ use super::host_firewall::HostFirewall;
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
-use super::{guard, node_traffic, subnet_traffic};
+use super::{guard, migration, node_traffic, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -86,6 +86,11 @@ impl Filters {
         self.perimeter.append(&mut script, overlay);
         if let Some(subnets) = routing.subnets() {
             subnet_traffic::firewall::append(&mut script, overlay, subnets, routing.nodes().is_some());
+        }
+        if !self.perimeter.migrating_from.is_empty() {
+            migration::append(&mut script, overlay, &self.perimeter.migrating_from, routing.nodes().is_some());
+            // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
+            sysctls::loosen_underlay_filters()?;
         }
         let outdated = script != self.installed;
         if outdated {

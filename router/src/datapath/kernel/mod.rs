@@ -17,6 +17,7 @@ pub mod guard;
 mod host_firewall;
 pub(crate) mod iptables_save;
 pub(crate) mod legacy_tables;
+mod migration;
 mod nexthop_ids;
 pub(crate) mod node_traffic;
 mod overlap;

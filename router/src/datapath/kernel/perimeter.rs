@@ -22,7 +22,7 @@ const UNRELATED_TRANSIT: &str = "unrelated_transit";
 
 pub(super) const FROM_OUTSIDE: &str = "from_outside";
 const TO_OUTSIDE: &str = "to_outside";
-const TRANSIT: &str = "transit";
+pub(super) const TRANSIT: &str = "transit";
 
 /// The forwarding sysctl of each family, with the family's name in nftables.
 const FORWARDING: [(&str, &str); 2] = [("net.ipv4.ip_forward", "ipv4"), ("net.ipv6.conf.all.forwarding", "ipv6")];
@@ -33,6 +33,8 @@ const MAX_RECORD_BYTES: usize = 64;
 #[derive(Default)]
 pub(crate) struct Perimeter {
     allowed_sources: Vec<IpNet>,
+    /// The ranges of `--migrate-from`.
+    pub(super) migrating_from: Vec<IpNet>,
     restrict_transit: bool,
     /// For each entry of [`FORWARDING`], whether the host had it off.
     enabled_by_us: [bool; 2],
@@ -46,6 +48,7 @@ impl Perimeter {
         let recorded = runtime_files::read::<(Option<[u8; 16]>, _)>(&record, MAX_RECORD_BYTES);
         let mut perimeter = Self {
             allowed_sources: IpNet::aggregate(&settings.allow_source),
+            migrating_from: IpNet::aggregate(&settings.migration.migrate_from),
             restrict_transit: settings.host_forwarding == HostForwarding::Auto,
             enabled_by_us: recorded
                 .filter(|(id, _)| *id == boot::id().ok())

@@ -37,7 +37,8 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// # Errors
 /// The thread cannot be created.
 pub(crate) fn start(config: &DnsConfig, dns: Arc<Dns>) -> io::Result<()> {
-    let (domains, server) = (domains(config), server(config));
+    let (mut domains, server) = (domains(config), server(config));
+    domains.extend(dns.aliases().iter().map(ToString::to_string));
     let mut host = Host { dns, domains, server, configured: None, warning: String::new() };
     thread::Builder::new().name("host-resolver".to_owned()).spawn(move || {
         let started = Instant::now();

@@ -12,6 +12,7 @@ mod fail_closed;
 mod firewalls;
 mod health;
 mod host_network;
+mod migration;
 mod missing_offloads;
 mod multicast;
 mod node_traffic;

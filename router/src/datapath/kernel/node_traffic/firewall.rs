@@ -19,7 +19,7 @@ const REROUTE_MARK: u32 = 0x10;
 /// Exempt packets that IPVS has routed into the overlay.
 const REROUTE: &str = "node_reroute";
 /// Runs between connection tracking and DNAT.
-const INBOUND: &str = "node_inbound";
+pub(in crate::datapath::kernel) const INBOUND: &str = "node_inbound";
 /// Runs after DNAT, which restores the destination of masqueraded replies.
 const MARKING: &str = "node_marking";
 /// Packets that are about to reach an encrypting node through the underlay.
