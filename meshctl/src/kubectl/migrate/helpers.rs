@@ -123,7 +123,8 @@ impl Helpers<'_> {
             for (node, pod) in batch.iter().zip(pods.collect::<anyhow::Result<Vec<String>>>()?) {
                 self.cluster.wait("the clean-up", || self.in_phase(&pod, "Succeeded"))?;
                 let log = self.cluster.run(&["logs", "--namespace", self.namespace(), &pod]);
-                report(node, &log.with_context(|| format!("cannot read the result from {node}"))?)?;
+                let log = log.with_context(|| format!("cannot read the result from {node}"))?;
+                report(node, &log.replace(" /host/lib/", " /var/lib/").replace(" /host/run/", " /run/"))?;
             }
             self.delete_all()?;
         }

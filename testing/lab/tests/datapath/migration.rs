@@ -110,10 +110,10 @@ fn pods_of_both_networks_see_each_others_addresses(name: &str, layout: Layout, f
     let old = [1, 2].map(|number| old_pod(&lab, number, layout));
     let pods = [1, 2].map(|number| lab.host(number).pod("new").unwrap());
     let new = pods.each_ref().map(|pod| Endpoint::new(pod.namespace().clone(), pod.ipv4().unwrap()));
-    wait_until("the old network", || old[0].connect(&old[1], old[1].address).is_some());
     assert_eq!(old[0].connect(&new[1], new[1].address), None, "old pods are outsiders by default");
 
     restart(&lab, &[&["--migrate-from", OLD_RANGE], flags].concat());
+    wait_until("the old network", || old[0].connect(&old[1], old[1].address).is_some());
     let all: Vec<&Endpoint> = old.iter().chain(&new).collect();
     let service = |index: usize| IpAddr::from([192, 0, 2, index as u8 + 1]);
     for (host, (index, server)) in
@@ -143,7 +143,7 @@ fn pods_of_both_networks_see_each_others_addresses(name: &str, layout: Layout, f
     }
 
     // A new pod still cannot use another address, not even towards the old network.
-    let forged = format!("{}", new[1].address);
+    let forged = new[1].address.to_string();
     sh(&new[0].namespace, &format!("ip address add {forged}/32 dev eth0"));
     let dropped = || {
         let counters = lab.host(1).namespace().run(|| meshwork_sys::netlink::firewall_counters("meshwork"));
