@@ -9,6 +9,7 @@ pub(crate) mod environment_file;
 mod flags;
 mod help;
 mod host;
+mod migration;
 mod node_encryption;
 mod pods;
 mod proxy;

@@ -18,6 +18,7 @@ mod host_firewall;
 pub(crate) mod iptables_save;
 pub(crate) mod isolation;
 pub(crate) mod legacy_tables;
+mod migration;
 mod nexthop_ids;
 pub(crate) mod node_traffic;
 mod overlap;

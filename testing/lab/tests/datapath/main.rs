@@ -13,6 +13,7 @@ mod firewalls;
 mod floating;
 mod health;
 mod host_network;
+mod migration;
 mod missing_offloads;
 mod multicast;
 mod node_traffic;
