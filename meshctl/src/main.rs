@@ -23,6 +23,7 @@ mod ping;
 mod pods;
 mod policy;
 mod progress;
+mod reattachment;
 mod remove;
 mod report;
 mod resolver;

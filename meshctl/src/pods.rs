@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::cli::AttachArgs;
 use crate::namespaces::{self, Container, Namespace};
+use crate::reattachment;
 use crate::units::sanitize;
 
 /// Default interface name in a plain namespace.
@@ -70,7 +71,12 @@ pub(crate) fn attach_namespace(client: &Client, arguments: &AttachArgs) -> anyho
         network: None,
         masquerade: true,
     };
+    let saved = container.as_ref().and_then(|_| reattachment::open());
+    let locked = reattachment::lock(saved.as_ref())?;
     let attachment = attach(client, &request).context("cannot attach the namespace")?;
+    if let Some(container) = &container {
+        reattachment::save(locked.as_ref(), container, arguments, &attachment.lease)?;
+    }
     for remark in &attachment.remarks {
         eprintln!("meshctl: {remark}");
     }
@@ -111,11 +117,16 @@ pub(crate) fn detach_namespace(client: &Client, reference: &Path, interface: Opt
     let name =
         container.as_ref().map_or_else(|| reference.to_string_lossy().into(), |container| container.name.clone());
     let current = sandbox_of(&netns);
+    let forgotten = reattachment::forget(|saved| {
+        let is_same = container.as_ref().is_some_and(|container| container.id == saved.container)
+            || current.as_ref().is_ok_and(|id| *id == saved.sandbox && sandbox_of(&saved.netns).is_ok());
+        is_same && interface.is_none_or(|interface| interface == saved.interface)
+    })?;
     let leases = client.get::<Leases>("/v1/pods")?.leases;
     let wanted = leases.into_iter().filter(|lease| interface.is_none_or(|interface| interface == lease.interface));
     let (ours, others): (Vec<_>, Vec<_>) =
         wanted.partition(|lease| belongs_to(lease, &netns, current.as_deref().ok()) || is_stale(lease, &name));
-    if ours.is_empty() {
+    if ours.is_empty() && forgotten.is_empty() {
         let notice = match container.filter(|container| !container.is_running()) {
             Some(container) => format!("nothing is attached to {}, which is not running", container.reference),
             None => not_attached(&netns, &others, current.err().as_ref())?,
@@ -134,6 +145,7 @@ pub(crate) fn detach_namespace(client: &Client, reference: &Path, interface: Opt
 
 /// Removes all manual attachments on this host.
 pub(crate) fn detach_all(client: &Client) -> anyhow::Result<Vec<Lease>> {
+    reattachment::forget(|_| true)?;
     let leases = client.get::<Leases>("/v1/pods")?.leases;
     let manual: Vec<_> = leases.into_iter().filter(|lease| lease.sandbox.starts_with(SANDBOX_PREFIX)).collect();
     for lease in &manual {

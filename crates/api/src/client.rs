@@ -105,6 +105,15 @@ impl Client {
         self.request("POST", path, &body)
     }
 
+    /// Sends any request and returns the response's status and body, for servers with another error format.
+    ///
+    /// # Errors
+    /// The server is unreachable or does not speak HTTP.
+    pub fn raw_request(&self, method: &str, path: &str, body: &[u8]) -> Result<(u16, Vec<u8>), ClientError> {
+        let response = self.exchange(method, path, body).map_err(|why| self.unreachable(why))?;
+        self.parse(&response).map(|(status, body)| (status, body.to_vec()))
+    }
+
     /// Upgrades a connection to `protocol` and returns it.
     ///
     /// # Errors

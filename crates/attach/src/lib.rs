@@ -12,15 +12,18 @@ mod attachment;
 mod check;
 mod detach;
 mod error;
+mod labels;
 mod link;
 mod pod;
 mod sandbox;
+pub mod saved;
 
 pub use address::{LeasedAddress, check_address, lease_address};
 pub use attachment::{AttachRequest, Attachment, attach};
 pub use check::{Expected, check};
 pub use detach::{DetachRequest, collect_garbage, detach};
 pub use error::AttachError;
+pub use labels::selectable_labels;
 pub use meshwork_api::link::Mac;
 pub use sandbox::{SANDBOX_PREFIX, sandbox_of};
 

@@ -11,11 +11,15 @@ use super::paths::{InstallPaths, remove, write};
 const UNIT: &str = "meshwork.service";
 const UNIT_FILE: &str = "systemd/system/meshwork.service";
 const POLICY_UNIT: &str = "mesh-npc.service";
+const DOCKER_UNIT: &str = "mesh-docker.service";
+const DOCKER_SOCKET_UNIT: &str = "mesh-docker.socket";
 
 /// The package's configuration files, which are written to `/etc` on hosts without the package.
-const FILES: [(&str, &str); 6] = [
+const FILES: [(&str, &str); 8] = [
     (UNIT_FILE, include_str!("../../../deploy/debian/meshwork.service")),
     ("systemd/system/mesh-npc.service", include_str!("../../../deploy/debian/mesh-npc.service")),
+    ("systemd/system/mesh-docker.service", include_str!("../../../deploy/debian/mesh-docker.service")),
+    ("systemd/system/mesh-docker.socket", include_str!("../../../deploy/debian/mesh-docker.socket")),
     ("systemd/networkd.conf.d/meshwork.conf", include_str!("../../../deploy/debian/networkd.conf")),
     ("systemd/network/00-meshwork.network", include_str!("../../../deploy/debian/meshwork.network")),
     ("systemd/network/00-meshwork.link", include_str!("../../../deploy/debian/meshwork.link")),
@@ -36,7 +40,14 @@ pub(super) fn enable(paths: &InstallPaths) -> anyhow::Result<()> {
             eprintln!("meshctl: warning: {error:#}; restart that service to make it ignore Meshwork's links");
         }
     }
-    systemctl(&["enable", "--now", UNIT])
+    systemctl(&["enable", "--now", UNIT])?;
+    // Also without Docker, which may be installed later: podman's containers are reattached too.
+    if env::current_exe().is_ok_and(|own| own.with_file_name("mesh-docker").exists())
+        && let Err(error) = systemctl(&["enable", "--now", DOCKER_UNIT])
+    {
+        eprintln!("meshctl: warning: {error:#}; Docker networks are unavailable until that service runs");
+    }
+    Ok(())
 }
 
 /// Writes the missing files. Returns whether there were any.
@@ -64,11 +75,14 @@ pub(super) fn is_ours(paths: &InstallPaths) -> bool {
     paths.config().exists() && (!paths.systemd().exists() || is_active(UNIT))
 }
 
-/// Stops the daemon and the policy controller. The controller's unit stays enabled and starts only with the daemon's: the node's state
+/// Stops the daemon, the Docker driver and the policy controller. The controller's unit stays enabled and starts only with the daemon's: the node's state
 /// remembers the controller, so after another join no pod could start without it.
 pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
     if !paths.systemd().exists() || !paths.is_installed(UNIT_FILE) {
         return Ok(());
+    }
+    if paths.is_installed(&format!("systemd/system/{DOCKER_UNIT}")) {
+        systemctl(&["disable", "--now", DOCKER_SOCKET_UNIT, DOCKER_UNIT])?;
     }
     systemctl(&["disable", "--now", UNIT])?;
     if paths.is_installed(&format!("systemd/system/{POLICY_UNIT}")) {

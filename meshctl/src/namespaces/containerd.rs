@@ -77,7 +77,7 @@ fn container(directory: &Path, namespace: &str, id: &str, reference: &str, query
     let mut all_labels = query(namespace, id).unwrap_or(annotations.annotations);
     all_labels.retain(|key, _| !key.starts_with("nerdctl/"));
     let reference = format!("{}:{namespace}/{id}", Runtime::Containerd.prefix());
-    Some(Container { reference, name, pid, labels: labels(all_labels), nameservers: None })
+    Some(Container { reference, id: String::new(), name, pid, labels: labels(all_labels), nameservers: None })
 }
 
 /// The container's current labels.

@@ -46,6 +46,7 @@ impl Inspected {
         let servers = self.host_config.dns.unwrap_or_default();
         matches_container(reference, &name, &self.id).then(|| Container {
             reference: format!("{}:{name}", runtime.prefix()),
+            id: self.id,
             pid: self.state.pid,
             labels: labels(self.config.labels.unwrap_or_default()),
             nameservers: Some(servers.iter().filter_map(|server| server.parse::<IpAddr>().ok()).collect()),

@@ -16,6 +16,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use meshwork_attach::selectable_labels as labels;
 
 /// Where `ip netns` keeps names.
 const NETNS_DIRECTORY: &str = "/run/netns";
@@ -28,9 +29,6 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum length of an ID prefix, as printed by the runtimes. Shorter strings are names.
 const SHORT_ID: usize = 12;
-
-/// Kubernetes' length limit for label values.
-const MAX_LABEL_VALUE_LEN: usize = 63;
 
 /// A container runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +65,8 @@ impl Runtime {
 pub(crate) struct Container {
     /// An unambiguous reference, such as `docker:web`.
     pub(crate) reference: String,
+    /// The full ID; empty for containerd and for a removed container.
+    pub(crate) id: String,
     /// The container name.
     pub(crate) name: String,
     /// Host PID of the init process; 0 if the container is stopped or removed.
@@ -156,12 +156,6 @@ fn is_name(reference: &str) -> bool {
 /// Whether the reference is the container's name or a long enough prefix of its ID.
 fn matches_container(reference: &str, name: &str, id: &str) -> bool {
     reference == name || reference.len() >= SHORT_ID && id.starts_with(reference)
-}
-
-/// Keeps the labels that selectors can match. Others, such as image descriptions, are not worth gossiping.
-fn labels(all: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let fits = |value: &str| value.len() <= MAX_LABEL_VALUE_LEN && (value.is_empty() || is_name(value));
-    all.into_iter().filter(|(_, value)| fits(value)).collect()
 }
 
 #[cfg(test)]

@@ -17,3 +17,4 @@ mod cnitool;
 mod containerd;
 mod containerd_cri;
 mod containers;
+mod docker;

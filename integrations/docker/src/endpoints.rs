@@ -1,0 +1,113 @@
+//! Connects containers to networks.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use ipnet::{IpNet, Ipv4Net};
+use meshwork_api::link::Mac;
+use meshwork_api::model::{Ipam, Lease, LeaseName, PodIdentity};
+use meshwork_attach::selectable_labels;
+use serde_json::{Value, json};
+
+use crate::addresses::{self, when_ready};
+use crate::driver::Driver;
+use crate::error::{Error, Result};
+use crate::protocol::{DRIVER, EndpointRequest, InterfaceName, JoinResponse, StaticRoute};
+use crate::state::{Container, Endpoint, Joined, Network};
+use crate::{link, names, pools};
+
+const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
+
+pub(crate) fn create(driver: &Driver, request: &EndpointRequest) -> Result<Value> {
+    if driver.store.read(|state| state.replacements.contains_key(&request.network)) {
+        let remedy = format!("try again, or create the network with --ipam-driver {DRIVER}");
+        return Err(Error::Invalid(format!("the network is still being set up; {remedy}")));
+    }
+    let address = request.interface.address.parse::<Ipv4Net>().map_err(|_| Error::Unknown("network"))?.addr();
+    let reserved = driver.store.find_endpoint(|endpoint| endpoint.address == Some(address) && endpoint.id.is_empty());
+    let (key, endpoint) = reserved.ok_or(Error::Unknown("network"))?;
+    let network = driver.store.network(endpoint.gateway)?;
+    let mtu = when_ready(|| addresses::reserved_lease(driver, &key, &network, Some(address)))?.mtu;
+    driver.store.update_endpoint(&key, |endpoint| endpoint.id.clone_from(&request.id))?;
+    let (chosen, [a, b, c, d]) = (Mac::parse(&request.interface.mac_address), address.octets());
+    let mac = chosen.unwrap_or(Mac([0x02, 0x4d, a, b, c, d]));
+    link::create(&key, endpoint.gateway, mtu, mac)?;
+    // Docker rejects a response that repeats what it has chosen.
+    Ok(if chosen.is_some() { json!({}) } else { json!({ "Interface": { "MacAddress": mac.to_string() } }) })
+}
+
+pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinResponse> {
+    let found = driver.store.find_endpoint(|endpoint| endpoint.id == request.id);
+    let (key, endpoint) = found.ok_or(Error::Unknown("container"))?;
+    let (gateway, netns) = (endpoint.gateway, &request.sandbox_key);
+    let network = driver.store.network(gateway)?;
+    let mut routes = when_ready(|| destinations(driver, &key, &endpoint, &network))?;
+    driver.store.read(|state| {
+        let links = state.endpoints.values().filter_map(|other| other.joined.as_ref());
+        links.filter(|joined| joined.netns == *netns).for_each(|joined| routes = &routes - &joined.routes);
+    });
+    match identify(driver, &endpoint, &network) {
+        Ok(container) => when_ready(|| admit(driver, &key, netns, &container))?,
+        Err(error) => tracing::info!(%error, "a container's link stays down until Docker reports its labels"),
+    }
+    let joined = Joined { netns: netns.clone(), routes: routes.clone() };
+    driver.store.update_endpoint(&key, |endpoint| endpoint.joined = Some(joined))?;
+    driver.wake();
+
+    let via_gateway = |destination| StaticRoute::new(destination, (destination != MULTICAST).then_some(gateway));
+    let on_link = StaticRoute::new(gateway.into(), None);
+    // Docker can publish ports only on a bridge, and the replies need the default route.
+    let is_default = !network.internal && request.options.published_ports.is_empty();
+    Ok(JoinResponse {
+        interface_name: InterfaceName { src_name: link::container_end(&key), dst_prefix: "eth" },
+        gateway: is_default.then_some(gateway),
+        static_routes: [on_link].into_iter().chain(routes.into_iter().map(via_gateway)).collect(),
+        disable_gateway_service: network.internal,
+    })
+}
+
+pub(crate) fn leave(driver: &Driver, request: &EndpointRequest) -> Result<()> {
+    let Some((key, endpoint)) = driver.store.find_endpoint(|endpoint| endpoint.id == request.id) else { return Ok(()) };
+    driver.store.update_endpoint(&key, |endpoint| endpoint.joined = None)?;
+    names::unconfigure_resolver(driver, &endpoint);
+    Ok(())
+}
+
+/// What a container reaches through the link, whichever of its networks has the default route.
+fn destinations(driver: &Driver, key: &str, endpoint: &Endpoint, network: &Network) -> Result<BTreeSet<Ipv4Net>> {
+    let summary = driver.mesh.get::<Ipam>("/v1/ipam")?.summary;
+    let servers = addresses::reserved_lease(driver, key, network, endpoint.address)?.resolver.nameservers;
+    let all = summary.range.into_iter().chain(summary.reached).chain(servers.into_iter().map(IpNet::from));
+    let ipv4 = all.filter_map(|net| if let IpNet::V4(net) = net { Some(net) } else { None });
+    Ok(ipv4.chain([pools::ensure(&driver.mesh, network)?, MULTICAST]).collect())
+}
+
+/// Asks Docker which container has the endpoint.
+pub(crate) fn identify(driver: &Driver, endpoint: &Endpoint, network: &Network) -> Result<Container> {
+    let unlisted = || Error::Runtime {
+        what: format!("find the container of endpoint {:.12}", endpoint.id),
+        why: "Docker does not list it".to_owned(),
+    };
+    let details = driver.engine.network(&network.id)?.ok_or_else(unlisted)?;
+    let name = details.container_name(&endpoint.id).ok_or_else(unlisted)?;
+    let listed = driver.engine.container_named(name)?.ok_or_else(unlisted)?;
+    let (namespace, labels) = (network.namespace.clone(), selectable_labels(listed.labels));
+    Ok(Container { id: listed.id, pod: PodIdentity { namespace, name: name.to_owned(), labels } })
+}
+
+/// Leases the address in the container's name, and has `meshd` bring the link up once its policy rules exist. Idempotent.
+pub(crate) fn admit(driver: &Driver, key: &str, netns: &str, container: &Container) -> Result<()> {
+    let endpoint = driver.store.endpoint(key)?;
+    let network = driver.store.network(endpoint.gateway)?;
+    pools::ensure(&driver.mesh, &network)?;
+    let lease = addresses::lease(driver, key, &network, endpoint.address, netns, &container.pod)?;
+    driver.store.update_endpoint(key, |endpoint| {
+        endpoint.host_interface = Some(lease.host_interface.clone());
+        endpoint.container = Some(container.clone());
+    })?;
+    link::rename(key, &lease.host_interface)?;
+    let name = LeaseName { sandbox: key.to_owned(), interface: Some(lease.interface.clone()) };
+    driver.mesh.post::<_, Lease>("/v1/pods/confirm", &name)?;
+    names::publish_early(driver, &endpoint, container, &lease);
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! Errors of the driver. Docker shows their text to the user.
+
+use std::io;
+
+use meshwork_api::client::ClientError;
+use meshwork_attach::AttachError;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// Appears in the stored error of a container that could not start, by which [`crate::reconcile`] finds it.
+pub(crate) const NOT_READY: &str = "the Meshwork node is not ready";
+
+/// A failed operation.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A setting or request is not supported.
+    #[error("{0}")]
+    Invalid(String),
+    /// `meshd` is unreachable or rejected a request.
+    #[error(transparent)]
+    Mesh(#[from] ClientError),
+    /// `meshd` or its policy controller is still starting.
+    #[error("{NOT_READY}: {0}")]
+    NotReady(ClientError),
+    /// A container runtime is unreachable or rejected a request.
+    #[error("cannot {what}: {why}")]
+    Runtime {
+        /// The operation.
+        what: String,
+        /// The cause.
+        why: String,
+    },
+    /// Docker named something that the stored state lacks.
+    #[error("mesh-docker has no record of this {0}; remove it and create it again")]
+    Unknown(&'static str),
+    /// A link cannot be configured.
+    #[error("cannot configure the container's link: {0}")]
+    Kernel(#[from] meshwork_sys::Error),
+    /// A container cannot be attached again.
+    #[error(transparent)]
+    Attach(#[from] AttachError),
+    /// An I/O error.
+    #[error("cannot {what}: {source}")]
+    Io {
+        /// The operation.
+        what: String,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+impl Error {
+    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        |source| Self::Io { what: what.into(), source }
+    }
+
+    /// Marks the failures that end once the node has started.
+    pub(crate) fn classify(self) -> Self {
+        match self {
+            Self::Mesh(error @ (ClientError::Unreachable { .. } | ClientError::Api { status: 503, .. })) => {
+                Self::NotReady(error)
+            }
+            other => other,
+        }
+    }
+}
+
+/// Logs the failures of a periodic task, without repeating the last one.
+#[derive(Debug, Default)]
+pub(crate) struct FailureLog(Vec<String>);
+
+impl FailureLog {
+    pub(crate) fn report(&mut self, failures: Vec<String>) {
+        failures.iter().filter(|failure| !self.0.contains(failure)).for_each(|failure| tracing::warn!("{failure}"));
+        self.0 = failures;
+    }
+}

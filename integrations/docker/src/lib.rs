@@ -1,0 +1,28 @@
+//! `mesh-docker`: Docker's network and IPAM driver `meshwork`, and the reattachment of restarted containers.
+//!
+//! Docker's plugin protocol names neither networks nor containers, so the driver reads those from Docker's API, which does
+//! not answer while dockerd starts. Each call therefore does what it can, and [`reconcile`] completes the rest.
+//!
+//! Invariants: a link carries no packet until its container's labels are known and `meshd` has confirmed it; an endpoint is
+//! stored before its lease exists, so a lease without a stored endpoint can be released.
+
+mod addresses;
+mod driver;
+mod endpoints;
+mod engine;
+mod error;
+mod link;
+mod names;
+mod networks;
+mod pools;
+mod protocol;
+mod reattach;
+mod reconcile;
+mod replace;
+pub mod resolv_conf;
+mod server;
+mod service;
+mod state;
+
+pub use error::Error;
+pub use service::{Flags, run};

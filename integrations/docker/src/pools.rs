@@ -1,0 +1,46 @@
+//! Maps networks to address pools. Hosts derive the same pool from the same name, which makes their networks one.
+
+use ipnet::{IpNet, Ipv4Net};
+use meshwork_api::client::Client;
+use meshwork_api::model::{Ipam, PoolRemoval, PoolRequest};
+
+use crate::error::{Error, Result};
+use crate::state::Network;
+
+/// Checks that a pool can have this subnet.
+pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
+    let ranges = mesh.get::<Ipam>("/v1/ipam")?.summary.range;
+    match ranges.into_iter().find(|range| range.addr().is_ipv4()) {
+        Some(range) if !range.contains(&IpNet::V4(subnet)) => Err(Error::Invalid(format!(
+            "the subnet {subnet} is outside the mesh's range; choose one inside {range}, or omit --subnet"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the subnet of the network's pool. Another host may have removed the pool, so it is created whenever it is missing.
+pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Ipv4Net> {
+    let name = network.pool_name();
+    let pools = mesh.pools()?;
+    let Some(pool) = pools.active(&name) else {
+        let (cidr, isolated) = (network.subnet, network.isolated.unwrap_or(true));
+        return Ok(mesh.create_pool(&PoolRequest { name, cidr, isolated, prefix_length: None })?.cidr);
+    };
+    // A pool that the user named is taken as it is.
+    let isolated = network.isolated.unwrap_or(network.pool.is_none() || pool.isolated);
+    if network.subnet.is_some_and(|subnet| subnet != pool.cidr) || isolated != pool.isolated {
+        return Err(Error::Invalid(format!(
+            "cannot use the network: its pool {name} has other settings; create the network again with \
+             --subnet {} --opt isolated={}",
+            pool.cidr, pool.isolated
+        )));
+    }
+    Ok(pool.cidr)
+}
+
+/// `meshd` refuses while a container on any host uses the pool. That host removes it later.
+pub(crate) fn remove_if_unused(mesh: &Client, name: String) {
+    if let Err(error) = mesh.remove_pool(&PoolRemoval { name, ..PoolRemoval::default() }) {
+        tracing::debug!(%error, "kept the pool of a removed network");
+    }
+}

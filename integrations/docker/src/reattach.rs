@@ -1,0 +1,165 @@
+//! Attaches the containers that `meshctl attach` saved again after they restart, and forgets removed ones.
+//!
+//! Polling needs neither a podman daemon nor a gapless event stream. A running container costs one check of its namespace;
+//! its runtime is asked only when that fails.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use meshwork_api::client::{Client, ClientError};
+use meshwork_api::model::Leases;
+use meshwork_attach::saved::{Runtime, SavedAttachment, SavedAttachments};
+use meshwork_attach::{AttachError, AttachRequest, DetachRequest, attach, detach, sandbox_of};
+use meshwork_sys::netlink::Netlink;
+use tokio::process::Command;
+use tokio::runtime::Handle;
+
+use crate::engine::Engine;
+use crate::error::{Error, FailureLog, Result};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Running podman is expensive, so it is asked less often about a container that has been stopped for [`RESTART_WINDOW`].
+const PODMAN_INTERVAL: Duration = Duration::from_secs(5);
+const RESTART_WINDOW: Duration = Duration::from_secs(30);
+
+const PODMAN_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) struct Reattacher {
+    mesh: Client,
+    engine: Engine,
+    saved: SavedAttachments,
+    runtime: Handle,
+    /// When each detached container was first found so, and when its runtime was last asked.
+    detached: BTreeMap<(String, String), (Instant, Instant)>,
+}
+
+impl Reattacher {
+    pub(crate) fn new(mesh: Client, engine: Engine, saved: SavedAttachments, runtime: Handle) -> Self {
+        Self { mesh, engine, saved, runtime, detached: BTreeMap::new() }
+    }
+
+    pub(crate) fn run(mut self) {
+        let mut log = FailureLog::default();
+        loop {
+            log.report(
+                self.pass().unwrap_or_else(|error| vec![format!("failed to check attached containers: {error}")]),
+            );
+            thread::sleep(INTERVAL);
+        }
+    }
+
+    /// Returns the failures of single containers.
+    fn pass(&mut self) -> Result<Vec<String>> {
+        let (mut failures, mut detached) = (Vec::new(), Vec::new());
+        for saved in self.saved.list().map_err(Error::io("list the saved attachments"))? {
+            match saved {
+                Ok(saved) if is_attached(&saved)? => {}
+                Ok(saved) => detached.push(saved),
+                Err(error) => failures.push(format!("skipped a saved attachment: {error}")),
+            }
+        }
+        let before = std::mem::take(&mut self.detached);
+        // All stale leases go first: a new namespace may have the inode, and so the sandbox ID, of any of them.
+        for saved in &detached {
+            self.release_stale(saved)?;
+        }
+        for saved in &detached {
+            let (key, now) = ((saved.container.clone(), saved.interface.clone()), Instant::now());
+            let (since, asked) = before.get(&key).copied().unwrap_or((now, now));
+            let is_due =
+                saved.runtime == Runtime::Docker || now - since < RESTART_WINDOW || now - asked >= PODMAN_INTERVAL;
+            self.detached.insert(key, (since, if is_due { now } else { asked }));
+            if is_due && let Err(error) = self.follow(saved) {
+                failures.push(format!("failed to reattach {}: {error}", saved.pod.name));
+            }
+        }
+        Ok(failures)
+    }
+
+    fn release_stale(&self, saved: &SavedAttachment) -> Result<()> {
+        let leases = self.mesh.get::<Leases>("/v1/pods")?.leases;
+        let stale = leases.into_iter().find(|lease| {
+            lease.sandbox == saved.sandbox
+                && lease.interface == saved.interface
+                && Path::new(&lease.netns) == saved.netns
+        });
+        let Some(lease) = stale else { return Ok(()) };
+        Ok(detach(
+            &self.mesh,
+            &DetachRequest { sandbox: lease.sandbox, interface: Some(lease.interface), netns: None },
+        )?)
+    }
+
+    fn follow(&self, saved: &SavedAttachment) -> Result<()> {
+        let pid = match saved.runtime {
+            Runtime::Docker => self.engine.container(&saved.container)?.map(|details| details.state.pid),
+            Runtime::Podman => self.podman_pid(&saved.container)?,
+        };
+        if pid == Some(0) {
+            return Ok(());
+        }
+        let locked = self.saved.lock().map_err(Error::io("lock the saved attachments"))?;
+        // `meshctl` may have attached or detached it meanwhile.
+        if !locked.contains(saved) {
+            return Ok(());
+        }
+        let Some(pid) = pid else {
+            tracing::info!(container = saved.pod.name, "forgot a removed container");
+            return locked.remove(saved).map_err(Error::io("remove a saved attachment"));
+        };
+        let attached = self.attach(saved, PathBuf::from(format!("/proc/{pid}/ns/net")))?;
+        tracing::info!(container = saved.pod.name, address = ?attached.address, "reattached a container");
+        locked.save(&attached).map_err(Error::io("save an attachment"))
+    }
+
+    fn attach(&self, saved: &SavedAttachment, netns: PathBuf) -> Result<SavedAttachment> {
+        let request = AttachRequest {
+            sandbox: sandbox_of(&netns)?,
+            interface: saved.interface.clone(),
+            netns,
+            pod: saved.pod.clone(),
+            mtu: None,
+            address: saved.address,
+            claim: saved.address.is_some(),
+            pool: saved.pool.clone(),
+            routes: Vec::new(),
+            network: None,
+            masquerade: true,
+        };
+        let attachment = match attach(&self.mesh, &request) {
+            Err(AttachError::Client(error @ ClientError::Api { status: 409, .. })) if !saved.is_address_fixed => {
+                tracing::warn!(container = saved.pod.name, %error, "the container's address is taken; it gets a new one");
+                attach(&self.mesh, &AttachRequest { address: None, claim: false, ..request })
+            }
+            attached => attached,
+        };
+        Ok(saved.clone().with_lease(&attachment?.lease))
+    }
+
+    /// The PID of a container, 0 if it is stopped, or `None` if it does not exist.
+    fn podman_pid(&self, id: &str) -> Result<Option<u32>> {
+        let failure = |why: String| Error::Runtime { what: "run `podman ps`".to_owned(), why };
+        let mut podman = Command::new("podman");
+        // These variables select a remote host.
+        podman.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION").stdin(Stdio::null()).kill_on_drop(true);
+        podman.args(["ps", "--all", "--format", "{{.Pid}}", "--filter"]).arg(format!("id={id}"));
+        let output = self.runtime.block_on(async { tokio::time::timeout(PODMAN_TIMEOUT, podman.output()).await });
+        let output = output.map_err(|error| failure(error.to_string()))?.map_err(|error| failure(error.to_string()))?;
+        if !output.status.success() {
+            return Err(failure(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+        }
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let pid = printed.split_whitespace().next().map(str::parse::<u32>).transpose();
+        pid.map_err(|_| failure(format!("unexpected output {printed:?}")))
+    }
+}
+
+/// The link ends with its namespace. The namespace is checked too, because a later one may reuse the link's name.
+fn is_attached(saved: &SavedAttachment) -> Result<bool> {
+    let is_same = sandbox_of(&saved.netns).is_ok_and(|sandbox| sandbox == saved.sandbox);
+    Ok(is_same && Netlink::connect()?.link(&saved.host_interface)?.is_some())
+}

@@ -1,0 +1,170 @@
+//! Completes what Docker's calls could not, and repairs what happened while a daemon was down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use meshwork_api::model::{Lease, Status};
+
+use crate::driver::Driver;
+use crate::engine::NetworkDetails;
+use crate::error::{FailureLog, NOT_READY, Result};
+use crate::state::{Endpoint, Network, State};
+use crate::{addresses, endpoints, link, names, networks, pools, replace};
+
+/// Time between passes while there are networks.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time to the next pass after a failure. Containers that dockerd restored may be waiting for it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long Docker must not list an object before it is forgotten. It exceeds the time that creating one can take.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) fn run(driver: &Driver, woken: &Receiver<()>) {
+    let mut reconciler = Reconciler::new(driver);
+    let mut log = FailureLog::default();
+    loop {
+        let failures = reconciler.pass();
+        let is_idle = driver.store.read(|state| *state == State::default());
+        let interval = match (failures.is_empty() && !reconciler.awaits_network, is_idle) {
+            (true, true) => Duration::MAX,
+            (false, false) => RETRY_INTERVAL,
+            _ => INTERVAL,
+        };
+        log.report(failures);
+        let _ = woken.recv_timeout(interval);
+    }
+}
+
+struct Reconciler<'a> {
+    driver: &'a Driver,
+    /// Since when Docker has not listed each object, as of the previous pass and of this one.
+    missing_before: BTreeMap<String, Instant>,
+    missing: BTreeMap<String, Instant>,
+    /// The networks whose pool has been created and whose stopped containers have been checked.
+    settled: BTreeSet<String>,
+    awaits_network: bool,
+    failures: Vec<String>,
+}
+
+impl<'a> Reconciler<'a> {
+    fn new(driver: &'a Driver) -> Self {
+        let (missing_before, missing, settled, awaits_network, failures) = Default::default();
+        Self { driver, missing_before, missing, settled, awaits_network, failures }
+    }
+
+    /// Returns the failures.
+    fn pass(&mut self) -> Vec<String> {
+        self.missing_before = std::mem::take(&mut self.missing);
+        self.awaits_network = false;
+        if self.driver.has_recent_failed_start() {
+            self.settled.clear();
+        }
+        let state = self.driver.store.read(State::clone);
+        self.settled.retain(|id| state.networks.values().any(|network| network.id == *id));
+        for id in state.replacements.keys() {
+            let replaced = self.replacement(id);
+            self.note("replace network", id, replaced);
+        }
+        let leases = addresses::release_leaked(self.driver);
+        let leases = self.note("list", "leases", leases);
+        for (gateway, network) in &state.networks {
+            let reconciled = self.network(*gateway, network, &state, leases.as_deref());
+            self.note("update network", &network.id, reconciled);
+        }
+        std::mem::take(&mut self.failures)
+    }
+
+    fn replacement(&mut self, id: &str) -> Result<()> {
+        if !replace::replace(self.driver, id)? && self.is_gone(id) {
+            self.driver.store.update(|state| state.replacements.remove(id))?;
+        }
+        Ok(())
+    }
+
+    /// `leases` is `None` while `meshd` is down.
+    fn network(&mut self, gateway: Ipv4Addr, stored: &Network, state: &State, leases: Option<&[Lease]>) -> Result<()> {
+        let details = if stored.id.is_empty() { None } else { self.driver.engine.network(&stored.id)? };
+        let Some(details) = details else {
+            // A network that was just created is listed in a moment, and its name is needed before dockerd restarts.
+            self.awaits_network |= stored.namespace.is_empty();
+            let is_gone = self.is_gone(&format!("{gateway} {}", stored.id));
+            return if is_gone { networks::forget(self.driver, gateway) } else { Ok(()) };
+        };
+        let network = networks::resolve(self.driver, gateway)?;
+        let Some(leases) = leases else { return Ok(()) };
+        for (key, endpoint) in state.endpoints.iter().filter(|(_, endpoint)| endpoint.gateway == gateway) {
+            let lease = leases.iter().find(|lease| lease.sandbox == *key && lease.interface == addresses::INTERFACE);
+            let reconciled = self.endpoint(key, endpoint, &network, &details, lease);
+            self.note("update endpoint", &endpoint.id, reconciled);
+        }
+        if !self.settled.contains(&network.id) {
+            pools::ensure(&self.driver.mesh, &network)?;
+            if self.start_failed_containers(&details.name)? {
+                self.settled.insert(network.id);
+            }
+        }
+        Ok(())
+    }
+
+    fn endpoint(
+        &mut self,
+        key: &str,
+        endpoint: &Endpoint,
+        network: &Network,
+        details: &NetworkDetails,
+        lease: Option<&Lease>,
+    ) -> Result<()> {
+        let Some(name) = details.container_name(&endpoint.id) else {
+            return if self.is_gone(key) { addresses::forget(self.driver, key, endpoint) } else { Ok(()) };
+        };
+        let Some(joined) = &endpoint.joined else { return Ok(()) };
+        match lease.filter(|lease| lease.routed && lease.pod.name == name) {
+            Some(_) if endpoint.names.contains(name) => Ok(()),
+            Some(lease) => names::publish(self.driver, key, lease),
+            // The container is stopping, or the host has rebooted.
+            None if !link::exists(key, endpoint)? => Ok(()),
+            None => {
+                // A lost lease takes its records with it. A renamed container's old name is still to be removed.
+                self.driver.store.update_endpoint(key, |endpoint| {
+                    endpoint.names.remove(name);
+                })?;
+                let container = endpoints::identify(self.driver, endpoint, network)?;
+                endpoints::admit(self.driver, key, &joined.netns, &container)?;
+                tracing::info!(container = name, network = details.name, "connected a container");
+                self.driver.wake();
+                Ok(())
+            }
+        }
+    }
+
+    /// Starts the containers that dockerd could not restore before `meshd` was ready: it does not retry them. Returns false if
+    /// the node is still not ready.
+    fn start_failed_containers(&self, network: &str) -> Result<bool> {
+        if !self.driver.mesh.get::<Status>("/v1/status")?.ready {
+            return Ok(false);
+        }
+        for stopped in self.driver.engine.stopped_containers(network)? {
+            let Some(details) = self.driver.engine.container(&stopped.id)? else { continue };
+            let restarts = !matches!(details.host_config.restart_policy.name.as_str(), "" | "no");
+            if restarts && details.state.error.contains(NOT_READY) {
+                tracing::info!(container = stopped.id, "starting a container that was waiting for meshd");
+                self.driver.engine.start(&stopped.id)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Records that Docker does not list an object, and returns whether that has lasted.
+    fn is_gone(&mut self, object: &str) -> bool {
+        let since = self.missing_before.get(object).copied().unwrap_or_else(Instant::now);
+        self.missing.insert(object.to_owned(), since);
+        since.elapsed() >= MISSING_TIMEOUT
+    }
+
+    fn note<T>(&mut self, operation: &str, id: &str, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.failures.push(format!("failed to {operation} {id:.12}: {error}"))).ok()
+    }
+}

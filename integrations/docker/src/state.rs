@@ -1,0 +1,166 @@
+//! The networks and endpoints that Docker has created. It does not repeat its calls after a restart, so they are stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use ipnet::Ipv4Net;
+use meshwork_api::model::PodIdentity;
+use meshwork_attach::saved::write_atomically;
+use serde::{Deserialize, Serialize};
+
+use crate::driver::lock;
+use crate::error::{Error, Result};
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct State {
+    /// By gateway, which is also Docker's pool ID.
+    pub(crate) networks: BTreeMap<Ipv4Addr, Network>,
+    /// By the sandbox ID of their leases.
+    pub(crate) endpoints: BTreeMap<String, Endpoint>,
+    /// Networks that await [`crate::replace`], by ID, with the subnet that the user chose.
+    pub(crate) replacements: BTreeMap<String, Option<Ipv4Net>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Network {
+    /// Empty between `RequestPool` and `CreateNetwork`.
+    pub(crate) id: String,
+    /// The containers' namespace for DNS and policy. Empty until Docker's API has reported the network's name.
+    pub(crate) namespace: String,
+    pub(crate) subnet: Option<Ipv4Net>,
+    pub(crate) pool: Option<String>,
+    pub(crate) isolated: Option<bool>,
+    pub(crate) mtu: Option<u32>,
+    pub(crate) internal: bool,
+}
+
+impl Network {
+    pub(crate) fn pool_name(&self) -> String {
+        self.pool.clone().unwrap_or_else(|| format!("docker-{}", self.namespace))
+    }
+}
+
+/// A container's interface on one network, from `RequestAddress` to `ReleaseAddress`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    /// The key of its network.
+    pub(crate) gateway: Ipv4Addr,
+    /// Absent while it is being leased.
+    pub(crate) address: Option<Ipv4Addr>,
+    /// Docker's endpoint ID; empty before `CreateEndpoint`.
+    pub(crate) id: String,
+    /// The name that `meshd` gave the host end of the link.
+    pub(crate) host_interface: Option<String>,
+    /// Present between `Join` and `Leave`.
+    pub(crate) joined: Option<Joined>,
+    pub(crate) container: Option<Container>,
+    /// The published DNS names, once they include the aliases.
+    pub(crate) names: BTreeSet<String>,
+}
+
+impl Endpoint {
+    pub(crate) fn new(gateway: Ipv4Addr) -> Self {
+        let (address, id, host_interface, joined, container, names) = Default::default();
+        Self { gateway, address, id, host_interface, joined, container, names }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Joined {
+    pub(crate) netns: String,
+    /// The destinations routed through this link. Docker fails if two links of a container have the same one.
+    pub(crate) routes: BTreeSet<Ipv4Net>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Container {
+    pub(crate) id: String,
+    pub(crate) pod: PodIdentity,
+}
+
+/// The state and its file.
+#[derive(Debug)]
+pub(crate) struct Store {
+    path: PathBuf,
+    state: Mutex<State>,
+}
+
+impl Store {
+    pub(crate) fn open(directory: &Path) -> Result<Self> {
+        let path = directory.join("networks.json");
+        let read = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            match fs::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(State::default()),
+                bytes => serde_json::from_slice(&bytes?).map_err(|error| {
+                    io::Error::other(format!("{error}; restore the file, or remove it and create the networks again"))
+                }),
+            }
+        };
+        let state = read().map_err(Error::io(format!("read {}", path.display())))?;
+        Ok(Self { path, state: Mutex::new(state) })
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&lock(&self.state))
+    }
+
+    /// Applies a change only if it can be written.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T> {
+        let mut state = lock(&self.state);
+        let mut changed = state.clone();
+        let result = change(&mut changed);
+        if changed != *state {
+            write_atomically(&self.path, &changed).map_err(Error::io(format!("write {}", self.path.display())))?;
+            *state = changed;
+        }
+        Ok(result)
+    }
+
+    pub(crate) fn update_endpoint(&self, key: &str, change: impl FnOnce(&mut Endpoint)) -> Result<()> {
+        self.update(|state| state.endpoints.get_mut(key).map(change))?.ok_or(Error::Unknown("container"))
+    }
+
+    pub(crate) fn network(&self, gateway: Ipv4Addr) -> Result<Network> {
+        self.read(|state| state.networks.get(&gateway).cloned()).ok_or(Error::Unknown("network"))
+    }
+
+    pub(crate) fn endpoint(&self, key: &str) -> Result<Endpoint> {
+        self.read(|state| state.endpoints.get(key).cloned()).ok_or(Error::Unknown("container"))
+    }
+
+    /// The first matching endpoint, with its key.
+    pub(crate) fn find_endpoint(&self, matches: impl Fn(&Endpoint) -> bool) -> Option<(String, Endpoint)> {
+        self.read(|state| {
+            let found = state.endpoints.iter().find(|(_, endpoint)| matches(endpoint));
+            found.map(|(key, endpoint)| (key.clone(), endpoint.clone()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_that_cannot_be_written_is_not_applied_and_a_damaged_file_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, gateway) = (directory.path().join("state"), Ipv4Addr::new(169, 254, 2, 1));
+        let store = Store::open(&path).unwrap();
+        store.update(|state| state.networks.insert(gateway, Network::default())).unwrap();
+        assert!(Store::open(&path).unwrap().network(gateway).is_ok());
+
+        fs::write(path.join("networks.json"), "{").unwrap();
+        assert!(Store::open(&path).unwrap_err().to_string().contains("restore the file"));
+        fs::remove_dir_all(&path).unwrap();
+        assert!(store.update(|state| state.networks.clear()).is_err());
+        assert!(store.network(gateway).is_ok());
+    }
+}

@@ -1,0 +1,71 @@
+//! The Docker driver under real Docker daemons: 20.10 on host 1, and 26.1 on host 2.
+
+mod features;
+mod machine;
+mod restarts;
+
+use std::fs;
+
+use meshwork_lab::{Host, Running};
+
+use self::machine::{boot_both, lab};
+use crate::support::wait_until;
+
+/// Containers of the network `shop` with the label `egress=none` cannot open connections.
+const POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: no-egress, namespace: shop}
+spec:
+  podSelector: {matchLabels: {egress: none}}
+  policyTypes: [Egress]
+";
+
+/// Starts a policy controller with [`POLICY`], and waits until it is in force.
+fn enforce_policy(host: &Host) -> Running {
+    let directory = host.directory().join("policies");
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("policy.yaml"), POLICY).unwrap();
+    let controller = host.start_policy_controller(&["--policies", directory.to_str().unwrap()]).unwrap();
+    let is_ready = || host.exec(["curl", "--fail", "--silent", "http://127.0.0.1:6781/readyz"]).is_ok();
+    wait_until("the policy controller", is_ready);
+    controller
+}
+
+/// A command that prints the greeting of a server, which includes the client's address.
+fn fetch(server: &str) -> String {
+    format!("socat -u TCP:{server}:80,connect-timeout=20 -")
+}
+
+/// The same with a short timeout, for a connection that should be blocked.
+fn probe(server: &str) -> String {
+    format!("socat -u TCP:{server}:80,connect-timeout=0.7 -")
+}
+
+#[test]
+fn a_network_spans_hosts_with_names_policy_and_isolation() {
+    let lab = lab("dockernet");
+    let _controller = enforce_policy(lab.host(2));
+    let [one, two] = boot_both(&lab);
+    one.sh("docker network create -d meshwork shop");
+    // Docker's own IPAM is replaced in the background, which a loaded machine may not finish before the next command.
+    one.wait_for("docker network inspect -f '{{.IPAM.Driver}}' shop | grep meshwork");
+    two.sh("for name in shop other; do docker network create -d meshwork --ipam-driver meshwork $name; done");
+    one.sh("serve --name web --network shop --network-alias www");
+    two.sh("serve --name client --network shop");
+    let (web, client) = (one.address("web", "shop"), two.address("client", "shop"));
+
+    two.wait_for_name("client", "www", &[&web]);
+    one.wait_for_name("web", "client", &[&client]);
+    assert_eq!(two.wait_for(&format!("docker exec client {}", fetch("web"))), format!("hello {client}"));
+    // These containers connect as soon as they start.
+    assert!(two.sh(&format!("run --rm --network shop base {}", fetch("web"))).starts_with("hello 10."));
+    let denied = two.fails(&format!("run --rm --network shop --label egress=none base {}", probe(&web)));
+    let isolated = two.fails(&format!("run --rm --network other base {}", probe(&web)));
+    assert!(denied.contains("timed out") && isolated.contains("socat"), "{denied}\n{isolated}");
+
+    one.sh("docker rm --force web");
+    two.sh("docker rm --force client");
+    one.wait_for_leases(&[]);
+    two.wait_for_leases(&[]);
+}

@@ -1,0 +1,133 @@
+//! Restarts of containers, daemons and hosts need no manual step and leak no lease.
+
+use std::time::Instant;
+
+use meshwork_lab::took;
+
+use super::machine::{Machine, boot_both, lab};
+use super::{enforce_policy, fetch, probe};
+
+const FIXED: &str = "10.40.0.10";
+
+#[test]
+#[ignore = "restarts dockerd several times"]
+fn everything_restarts_under_docker_20() {
+    restart_everything("dockerold", 1, 2);
+}
+
+#[test]
+#[ignore = "restarts dockerd several times"]
+fn everything_restarts_under_docker_26() {
+    restart_everything("dockernew", 2, 1);
+}
+
+fn restart_everything(name: &str, restarted: u16, other: u16) {
+    let lab = lab(name);
+    let controller = enforce_policy(lab.host(restarted));
+    let [one, two] = boot_both(&lab);
+    let (near, far) = if restarted < other { (one, two) } else { (two, one) };
+    for machine in [&near, &far] {
+        machine.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.40.0.0/24 shop");
+    }
+    far.sh("run --detach --name far --network shop base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo hello; echo $SOCAT_PEERADDR >>/tmp/clients'");
+    let server = far.address("far", "shop");
+    near.sh("serve --name web --restart always --network shop --network-alias www");
+    near.sh(&format!("serve --name fixed --restart unless-stopped --network shop --ip {FIXED}"));
+    // It tries to connect from its first instruction, at every start.
+    let attempts = format!("sh -c 'while :; do {}; sleep 0.05; done'", probe(&server));
+    near.sh(&format!(
+        "run --detach --name denied --restart always --network shop --ip 10.40.0.11 --label egress=none base {attempts}"
+    ));
+    let check = |near: &Machine<'_>, what: &str, started: Instant| {
+        near.wait_for(&format!("docker exec web {}", fetch("far")));
+        far.wait_for(&format!("docker exec far {}", fetch(FIXED)));
+        far.wait_for_name("far", "www", &[&near.address("web", "shop")]);
+        took(&format!("recovery from {what}"), started.elapsed());
+        near.wait_for_leases(&["denied", "fixed", "web"]);
+    };
+    check(&near, "the first start", Instant::now());
+
+    let address = near.address("web", "shop");
+    let restart = |script: &str, what: &str| {
+        let started = Instant::now();
+        near.sh(script);
+        check(&near, what, started);
+    };
+    restart("docker restart web", "a container restart");
+    assert_eq!(near.address("web", "shop"), address);
+    near.host.restart().unwrap();
+    restart("docker restart fixed", "a restart of meshd");
+    restart("stop mesh-docker KILL; start mesh-docker; docker restart web", "a crash of the driver");
+    assert_eq!(near.address("web", "shop"), address);
+    restart("stop dockerd TERM; start_dockerd", "a restart of dockerd");
+    restart("stop dockerd KILL; rm -f /run/docker.pid; start_dockerd", "a crash of dockerd");
+
+    near.sh("serve --name brief --network shop");
+    near.host.kill().unwrap();
+    near.sh("docker rm --force brief");
+    near.host.start().unwrap();
+    check(&near, "a removal without meshd", Instant::now());
+
+    drop((near, controller));
+    lab.reboot(restarted).unwrap();
+    let near = Machine::boot(&lab, restarted);
+    near.sh("start_dockerd; start mesh-docker");
+    near.wait_for("docker inspect -f '{{.State.Error}}' web | grep 'not ready'");
+    let started = Instant::now();
+    near.host.start().unwrap();
+    let _controller = enforce_policy(near.host);
+    check(&near, "a power failure after which Docker started first", started);
+
+    let clients = far.sh("docker exec far cat /tmp/clients");
+    assert!(clients.contains(&address) && !clients.lines().any(|client| client == "10.40.0.11"), "{clients}");
+    near.sh("docker rm --force web fixed denied");
+    near.wait_for_leases(&[]);
+}
+
+#[test]
+#[ignore = "restarts dockerd and its host"]
+fn attached_containers_are_reattached_until_detached_or_removed() {
+    let lab = lab("dockerattach");
+    let [near, _far] = boot_both(&lab);
+    let far = lab.host(2).pod("far").unwrap().ipv4().unwrap();
+    near.sh("serve --name web --restart always --label app=web");
+    near.sh("podman run --detach --name box --network none --stop-timeout 0 --cap-add NET_RAW --volume /usr:/usr:ro --rootfs $LAB/image sleep 600");
+    let containers = [("docker", "web"), ("podman", "box")];
+    near.sh("meshctl attach web; meshctl attach box --namespace shop");
+    let attachments = |near: &Machine<'_>| {
+        let mut all = Vec::from_iter(near.leases().into_iter().map(|lease| (lease.addresses[0], lease.pod)));
+        all.sort_by_key(|(address, _)| *address);
+        all
+    };
+    let before = attachments(&near);
+    let check = |near: &Machine<'_>| {
+        for (runtime, name) in containers {
+            near.wait_for(&format!("{runtime} exec {name} ping -c1 -w1 {far}"));
+        }
+        near.wait_for_leases(&["box", "web"]);
+        assert_eq!(attachments(near), before);
+    };
+    near.sh("docker restart web; podman restart box");
+    let started = Instant::now();
+    check(&near);
+    took("reattachment", started.elapsed());
+    near.sh("docker stop web; podman stop box");
+    near.wait_for_leases(&[]);
+    near.sh("podman start box; docker start web");
+    check(&near);
+
+    drop(near);
+    lab.reboot(1).unwrap();
+    let near = Machine::boot(&lab, 1);
+    near.sh("start mesh-docker; start_dockerd; podman start box");
+    near.host.start().unwrap();
+    check(&near);
+
+    // The reattachment of box shows that web has had its turn.
+    near.sh("meshctl detach web; docker restart web; podman restart box");
+    near.wait_for(&format!("podman exec box ping -c1 -w1 {far}"));
+    near.wait_for_leases(&["box"]);
+    near.sh("podman rm --force --time 0 box");
+    near.wait_for("[ -z \"$(ls driver/attachments)\" ]");
+    near.wait_for_leases(&[]);
+}
