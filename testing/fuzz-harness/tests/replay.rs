@@ -78,6 +78,7 @@ targets!(
     manifests,
     policies,
     cni,
+    container_resolver,
     requests,
     answers,
     settings,
