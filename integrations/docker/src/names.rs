@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::path::Path;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -20,18 +23,59 @@ use crate::error::{Error, Result};
 use crate::resolv_conf;
 use crate::state::{Container, Endpoint};
 
+/// After its rewrite, Docker takes tens of milliseconds to start the container's process.
+const REWRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// After this time, reconciliation takes over.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A container can write to its own `resolv.conf`.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Publishes what is known before the container runs. After a failure, [`publish`] tries again.
 pub(crate) fn publish_early(driver: &Driver, endpoint: &Endpoint, container: &Container, lease: &Lease) {
     let Some(domain) = lease.resolver.search.first() else { return };
-    let server = lease.resolver.nameservers.iter().copied().find(std::net::IpAddr::is_ipv4);
-    let configured = edit(driver, container, |text| resolv_conf::before_start(text, domain, server));
+    let configured = configure_resolver(driver, endpoint, container, lease, domain);
     let added = change(driver, "/v1/dns/add", endpoint, container, &container.pod.name);
     if let Err(error) = configured.and(added) {
         tracing::warn!(container = container.pod.name, %error, "failed to set up DNS before the container's start");
     }
+}
+
+/// Docker rewrites `resolv.conf` once more between the driver's last call and the container's start. Docker 20.10 keeps an
+/// earlier edit. Docker 26 starts over from the host's file, so a thread waits for that and edits it again.
+fn configure_resolver(
+    driver: &Driver,
+    endpoint: &Endpoint,
+    container: &Container,
+    lease: &Lease,
+    domain: &str,
+) -> Result<()> {
+    edit(driver, container, |text| resolv_conf::after_connect(text, domain, None))?;
+    let (path, domain) = (resolv_conf_path(driver, container)?, domain.to_owned());
+    let server = fallback_server(driver, endpoint, lease)?;
+    let await_rewrite = move || {
+        let (deadline, mut is_final) = (Instant::now() + REWRITE_TIMEOUT, false);
+        while !is_final && Instant::now() < deadline {
+            thread::sleep(REWRITE_POLL_INTERVAL);
+            let edited = edit_file(&path, |text| {
+                is_final = resolv_conf::is_final(text);
+                if is_final { resolv_conf::after_connect(text, &domain, server) } else { text.to_owned() }
+            });
+            is_final |= edited.is_err();
+        }
+    };
+    thread::Builder::new()
+        .name("resolver".to_owned())
+        .spawn(await_rewrite)
+        .map(drop)
+        .map_err(Error::io("start a thread"))
+}
+
+/// Docker does not forward the queries of a container on an internal network.
+fn fallback_server(driver: &Driver, endpoint: &Endpoint, lease: &Lease) -> Result<Option<IpAddr>> {
+    let is_internal = driver.store.network(endpoint.gateway)?.internal;
+    Ok(lease.resolver.nameservers.iter().copied().find(|server| is_internal && server.is_ipv4()))
 }
 
 /// Publishes all names. Docker reports aliases only once the container has started.
@@ -45,16 +89,14 @@ pub(crate) fn publish(driver: &Driver, key: &str, lease: &Lease) -> Result<()> {
     let aliases = settings.aliases.into_iter().filter(|alias| container.id.get(..12) != Some(alias.as_str()));
     let names: BTreeSet<String> = aliases.chain([container.pod.name.clone()]).collect();
     if let Some(domain) = lease.resolver.search.first() {
-        // Docker does not forward the queries of a container on an internal network.
-        let is_internal = driver.store.network(endpoint.gateway)?.internal;
-        let server = lease.resolver.nameservers.iter().copied().find(|server| is_internal && server.is_ipv4());
+        let server = fallback_server(driver, &endpoint, lease)?;
         for name in &names {
             change(driver, "/v1/dns/add", &endpoint, container, name)?;
         }
         for name in endpoint.names.difference(&names) {
             change(driver, "/v1/dns/remove", &endpoint, container, name)?;
         }
-        edit(driver, container, |text| resolv_conf::after_start(text, domain, server))?;
+        edit(driver, container, |text| resolv_conf::after_connect(text, domain, server))?;
     }
     driver.store.update_endpoint(key, |endpoint| endpoint.names = names)
 }
@@ -84,9 +126,13 @@ fn change(driver: &Driver, route: &str, endpoint: &Endpoint, container: &Contain
     }
 }
 
-/// Edits Docker's own copy of a container's `resolv.conf`, and never a file that the user mounted in its place.
+/// Docker's own copy of a container's `resolv.conf`, and never a file that the user mounted in its place.
+fn resolv_conf_path(driver: &Driver, container: &Container) -> Result<PathBuf> {
+    Ok(driver.engine.root_directory()?.join("containers").join(&container.id).join("resolv.conf"))
+}
+
 fn edit(driver: &Driver, container: &Container, change: impl FnOnce(&str) -> String) -> Result<()> {
-    let path = driver.engine.root_directory()?.join("containers").join(&container.id).join("resolv.conf");
+    let path = resolv_conf_path(driver, container)?;
     match edit_file(&path, change) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(()),
         edited => edited.map_err(Error::io(format!("edit {}", path.display()))),

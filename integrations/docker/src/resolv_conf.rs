@@ -5,16 +5,15 @@ use std::net::IpAddr;
 /// Docker's embedded DNS server.
 const EMBEDDED_SERVER: &str = "127.0.0.11";
 
-/// Searches `domain` first. If Docker has yet to move the file's servers behind its embedded one, `server` precedes them.
+/// Whether Docker has written the file's final form, which names its embedded server.
 #[must_use]
-pub fn before_start(text: &str, domain: &str, server: Option<IpAddr>) -> String {
-    let server = server.filter(|server| !has_server(text, EMBEDDED_SERVER) && !has_server(text, &server.to_string()));
-    server.map(|server| format!("nameserver {server}\n")).unwrap_or_default() + &with_domain(text, domain)
+pub fn is_final(text: &str) -> bool {
+    has_server(text, EMBEDDED_SERVER)
 }
 
 /// Searches `domain` first, and falls back to `server`.
 #[must_use]
-pub fn after_start(text: &str, domain: &str, server: Option<IpAddr>) -> String {
+pub fn after_connect(text: &str, domain: &str, server: Option<IpAddr>) -> String {
     let server = server.filter(|server| !has_server(text, &server.to_string()));
     let text = with_domain(text, domain);
     let Some(server) = server else { return text };
@@ -85,18 +84,18 @@ mod tests {
     #[test]
     fn the_hosts_settings_are_kept() {
         let host = "# DHCP\r\ndomain old\r\nsearch\tcorp.example # office\r\noptions ndots:2\r\nnameserver 192.0.2.1";
-        let edited = before_start(host, "a.mesh.local", SERVER);
-        let expected = "nameserver 169.254.67.53\n# DHCP\nnameserver 192.0.2.1\nsearch a.mesh.local corp.example\n";
+        let edited = after_connect(host, "a.mesh.local", None);
+        let expected = "# DHCP\nnameserver 192.0.2.1\nsearch a.mesh.local corp.example\n";
         assert_eq!(edited, format!("{expected}options ndots:2\n"));
-        assert_eq!(before_start(&edited, "a.mesh.local", SERVER), edited);
+        assert_eq!(after_connect(&edited, "a.mesh.local", None), edited);
     }
 
     #[test]
     fn a_running_container_keeps_dockers_server_first() {
         let running = "nameserver 127.0.0.11\noptions edns0 ndots:0\n";
-        let connected = before_start(running, "a.mesh.local", SERVER);
+        let connected = after_connect(running, "a.mesh.local", None);
         assert_eq!(connected, "nameserver 127.0.0.11\nsearch a.mesh.local\noptions edns0 ndots:1\n");
-        let both = after_start(&connected, "b.mesh.local", SERVER);
+        let both = after_connect(&connected, "b.mesh.local", SERVER);
         assert!(
             both.starts_with("nameserver 127.0.0.11\nnameserver 169.254.67.53\nsearch b.mesh.local a.mesh.local\n")
         );

@@ -1,6 +1,6 @@
 //! A container's `resolv.conf`, which the container can write and `mesh-docker` edits.
 
-use meshwork_docker::resolv_conf::{after_disconnect, after_start, before_start};
+use meshwork_docker::resolv_conf::{after_connect, after_disconnect};
 
 const DOMAIN: &str = "shop.mesh.local";
 
@@ -8,11 +8,9 @@ pub(super) fn run(bytes: &[u8]) {
     let (text, server) = (String::from_utf8_lossy(bytes), Some([169, 254, 67, 53].into()));
     let searches =
         |text: &str| text.lines().any(|line| line.starts_with("search ") && line.split(' ').any(|word| word == DOMAIN));
-    for edit in [before_start, after_start] {
-        let edited = edit(&text, DOMAIN, server);
-        assert_eq!(edit(&edited, DOMAIN, server), edited, "the edit is idempotent");
-        assert!(searches(&edited) && !searches(&after_disconnect(&edited, DOMAIN)));
-    }
+    let edited = after_connect(&text, DOMAIN, server);
+    assert_eq!(after_connect(&edited, DOMAIN, server), edited, "the edit is idempotent");
+    assert!(searches(&edited) && !searches(&after_disconnect(&edited, DOMAIN)));
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {

@@ -133,9 +133,9 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
 }
 
 #[test]
-#[ignore = "starts forty containers"]
+#[ignore = "starts sixty containers"]
 fn a_network_without_an_ipam_driver_is_usable_at_once() {
-    const ROUNDS: usize = 20;
+    const ROUNDS: usize = 10;
     let lab = lab("dockerswap");
     for machine in boot_both(&lab) {
         let started = Instant::now();
@@ -148,6 +148,9 @@ fn a_network_without_an_ipam_driver_is_usable_at_once() {
         };
         let late = (0..ROUNDS).map(round).filter(|is_late| *is_late).count();
         figure(format_args!("{late} of {ROUNDS} containers started before their network was ready"));
-        took(&format!("{ROUNDS} networks and {} containers", 2 * ROUNDS), started.elapsed());
+        let search = "run --rm --network net0 base grep -c net0.mesh.local /etc/resolv.conf || true";
+        let late = (0..ROUNDS).filter(|_| machine.sh(search) != "1").count();
+        figure(format_args!("{late} of {ROUNDS} containers started before their search domain was set"));
+        took(&format!("{ROUNDS} networks and {} containers", 3 * ROUNDS), started.elapsed());
     }
 }

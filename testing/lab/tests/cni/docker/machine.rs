@@ -12,7 +12,7 @@ use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually};
 
 use crate::tools;
 
-const DEADLINE: Duration = Duration::from_secs(90);
+const DEADLINE: Duration = Duration::from_secs(60);
 
 /// `resolv.conf` is what `meshctl join` makes of a plain file.
 const BOOT: &str = r#"set -e
@@ -41,9 +41,10 @@ serve() { run --detach "$@" base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo
 /// Debian 12 has Docker 20.10, and Debian 13 has 26.1.
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
 
-/// Two hosts whose DNS servers also listen where `--dns-host` would make them.
+/// Two hosts whose DNS servers also listen where `--dns-host` would make them. Other names fail at once, at a closed port.
 pub(super) fn lab(name: &str) -> Lab {
-    let flags = ["--dns-listen", "169.254.67.53:53", "--dns-listen", "127.0.67.53:53"];
+    let flags =
+        ["--dns-listen", "169.254.67.53:53", "--dns-listen", "127.0.67.53:53", "--dns-upstream", "127.0.0.1:5399"];
     Lab::build(name).unwrap().hosts(2).flags(1, &flags).flags(2, &flags).up().unwrap()
 }
 
@@ -161,8 +162,7 @@ impl Drop for Machine<'_> {
     /// Cuts the power.
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let report =
-                "meshctl ps; docker ps -a; tail -n 25 mesh-docker.log dockerd.log docker/containers/*/resolv.conf";
+            let report = "meshctl ps; docker ps -a; tail -n 25 mesh-docker.log; grep -v level=info dockerd.log | tail; grep ^[a-z] docker/containers/*/resolv.conf";
             let (Ok(report) | Err(report)) = self.try_sh(&format!("set +e; {report}"));
             eprintln!("{}:\n{report}\n{}", self.host.number(), self.host.log_tail());
         }

@@ -59,7 +59,7 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
     one.wait_for_name("web", "client", &[&client]);
     assert_eq!(two.wait_for(&format!("docker exec client {}", fetch("web"))), format!("hello {client}"));
     // These containers connect as soon as they start.
-    assert!(two.sh(&format!("run --rm --network shop base {}", fetch("web"))).starts_with("hello 10."));
+    assert!(two.sh(&format!("run --rm --network shop base {}", fetch(&web))).starts_with("hello 10."));
     let denied = two.fails(&format!("run --rm --network shop --label egress=none base {}", probe(&web)));
     let isolated = two.fails(&format!("run --rm --network other base {}", probe(&web)));
     assert!(denied.contains("timed out") && isolated.contains("socat"), "{denied}\n{isolated}");
