@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::link::Mac;
-use meshwork_api::model::{Ipam, Lease, LeaseName, PodIdentity};
+use meshwork_api::model::{Lease, LeaseName, PodIdentity, Status};
 use meshwork_attach::selectable_labels;
 use serde_json::{Value, json};
 
@@ -41,7 +41,9 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
     let (key, endpoint) = found.ok_or(Error::Unknown("container"))?;
     let (gateway, netns) = (endpoint.gateway, &request.sandbox_key);
     let network = driver.store.network(gateway)?;
-    let mut routes = when_ready(|| destinations(driver, &key, &endpoint, &network))?;
+    // Docker can publish ports only on a bridge, and the replies need the default route.
+    let is_default = !network.internal && request.options.published_ports.is_empty();
+    let mut routes = when_ready(|| destinations(driver, &key, &endpoint, &network, is_default))?;
     driver.store.read(|state| {
         let links = state.endpoints.values().filter_map(|other| other.joined.as_ref());
         links.filter(|joined| joined.netns == *netns).for_each(|joined| routes = &routes - &joined.routes);
@@ -56,8 +58,6 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
 
     let via_gateway = |destination| StaticRoute::new(destination, (destination != MULTICAST).then_some(gateway));
     let on_link = StaticRoute::new(gateway.into(), None);
-    // Docker can publish ports only on a bridge, and the replies need the default route.
-    let is_default = !network.internal && request.options.published_ports.is_empty();
     Ok(JoinResponse {
         interface_name: InterfaceName { src_name: link::container_end(&key), dst_prefix: "eth" },
         gateway: is_default.then_some(gateway),
@@ -74,12 +74,22 @@ pub(crate) fn leave(driver: &Driver, request: &EndpointRequest) -> Result<()> {
 }
 
 /// What a container reaches through the link, whichever of its networks has the default route.
-fn destinations(driver: &Driver, key: &str, endpoint: &Endpoint, network: &Network) -> Result<BTreeSet<Ipv4Net>> {
-    let summary = driver.mesh.get::<Ipam>("/v1/ipam")?.summary;
+///
+/// Docker refuses an address that an existing route covers, so a route to the whole mesh keeps a container from joining a
+/// further network. It is added only if nothing else leads there.
+fn destinations(
+    driver: &Driver,
+    key: &str,
+    endpoint: &Endpoint,
+    network: &Network,
+    is_default: bool,
+) -> Result<BTreeSet<Ipv4Net>> {
+    let (status, pool) = (driver.mesh.get::<Status>("/v1/status")?, pools::ensure(&driver.mesh, network)?);
     let servers = addresses::reserved_lease(driver, key, network, endpoint.address)?.resolver.nameservers;
-    let all = summary.range.into_iter().chain(summary.reached).chain(servers.into_iter().map(IpNet::from));
+    let mesh = status.ipam.range.into_iter().filter(|_| !is_default && !pool.isolated);
+    let all = mesh.chain(status.ipam.reached).chain(servers.into_iter().chain(status.overlay).map(IpNet::from));
     let ipv4 = all.filter_map(|net| if let IpNet::V4(net) = net { Some(net) } else { None });
-    Ok(ipv4.chain([pools::ensure(&driver.mesh, network)?, MULTICAST]).collect())
+    Ok(ipv4.chain([pool.cidr, MULTICAST]).collect())
 }
 
 /// Asks Docker which container has the endpoint.

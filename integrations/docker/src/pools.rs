@@ -2,7 +2,7 @@
 
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::client::Client;
-use meshwork_api::model::{Ipam, PoolRemoval, PoolRequest};
+use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest};
 
 use crate::error::{Error, Result};
 use crate::state::Network;
@@ -18,13 +18,13 @@ pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
     }
 }
 
-/// Returns the subnet of the network's pool. Another host may have removed the pool, so it is created whenever it is missing.
-pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Ipv4Net> {
+/// Returns the network's pool. Another host may have removed the pool, so it is created whenever it is missing.
+pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Pool> {
     let name = network.pool_name();
     let pools = mesh.pools()?;
     let Some(pool) = pools.active(&name) else {
         let (cidr, isolated) = (network.subnet, network.isolated.unwrap_or(true));
-        return Ok(mesh.create_pool(&PoolRequest { name, cidr, isolated, prefix_length: None })?.cidr);
+        return Ok(mesh.create_pool(&PoolRequest { name, cidr, isolated, prefix_length: None })?);
     };
     // A pool that the user named is taken as it is.
     let isolated = network.isolated.unwrap_or(network.pool.is_none() || pool.isolated);
@@ -35,7 +35,7 @@ pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Ipv4Net> {
             pool.cidr, pool.isolated
         )));
     }
-    Ok(pool.cidr)
+    Ok(pool.clone())
 }
 
 /// `meshd` refuses while a container on any host uses the pool. That host removes it later.

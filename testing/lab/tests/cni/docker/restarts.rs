@@ -29,10 +29,10 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
     for machine in [&near, &far] {
         machine.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.40.0.0/24 shop");
     }
-    far.sh("run --detach --name far --network shop base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo hello; echo $SOCAT_PEERADDR >>/tmp/clients'");
+    far.sh("run --detach --name far --network shop --ip 10.40.0.200 base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo hello; echo $SOCAT_PEERADDR >>/tmp/clients'");
     let server = far.address("far", "shop");
-    near.sh("serve --name web --restart always --network shop --network-alias www");
     near.sh(&format!("serve --name fixed --restart unless-stopped --network shop --ip {FIXED}"));
+    near.sh("serve --name web --restart always --network shop --network-alias www");
     // It tries to connect from its first instruction, at every start.
     let attempts = format!("sh -c 'while :; do {}; sleep 0.05; done'", probe(&server));
     near.sh(&format!(
