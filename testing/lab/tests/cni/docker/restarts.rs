@@ -31,7 +31,7 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
     }
     far.sh("run --detach --name far --network shop --ip 10.40.0.200 base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo hello; echo $SOCAT_PEERADDR >>/tmp/clients'");
     let server = far.address("far", "shop");
-    near.sh(&format!("serve --name fixed --restart unless-stopped --network shop --ip {FIXED}"));
+    near.sh(&format!("serve --name fixed --restart always --network shop --ip {FIXED}"));
     near.sh("serve --name web --restart always --network shop --network-alias www");
     // It tries to connect from its first instruction, at every start.
     let attempts = format!("sh -c 'while :; do {}; sleep 0.05; done'", probe(&server));
