@@ -24,6 +24,7 @@ mod pods;
 mod policy;
 mod pool;
 mod progress;
+mod reattachment;
 mod remove;
 mod report;
 mod resolver;

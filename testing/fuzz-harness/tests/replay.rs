@@ -81,6 +81,7 @@ targets!(
     manifests,
     policies,
     cni,
+    container_resolver,
     requests,
     answers,
     settings,
