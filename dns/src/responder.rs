@@ -120,6 +120,10 @@ impl Responder {
             }
             Err(Fault::Refused(code)) => return self.refuse(message, code, out),
         };
+        if self.access.is_local_only(from) && self.handler.book.find(question.key.name(), question.key.kind()).is_none()
+        {
+            return self.refuse(message, ResponseCode::Refused, out);
+        }
         let rotation = fibonacci_hash(self.rotation.fetch_add(1, Relaxed));
         let limit = if transport == ClientTransport::Datagram { question.datagram_limit() } else { MAX_TCP_MESSAGE };
         let form = |ttl| RenderOptions { limit, ttl, rotation };

@@ -167,6 +167,11 @@ impl Dns {
         self.responder.access.allow(own.chain(ranges.iter().copied()).chain(allowed.iter().copied()).collect());
     }
 
+    /// Sets the clients that may query only the local zones. Their other queries are refused instead of forwarded.
+    pub fn set_local_only(&self, clients: BTreeSet<IpAddr>) {
+        self.responder.access.set_local_only(clients);
+    }
+
     /// The desired listen addresses, including the cluster DNS address if this node serves it.
     #[must_use]
     pub fn addresses(&self) -> BTreeSet<SocketAddr> {

@@ -83,3 +83,7 @@ pub struct DnsRecordChange {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_s: Option<u32>,
 }
+
+/// A lease with this `network` and without `masquerade` resolves only the node's own zones, because forwarded queries could
+/// carry data out. No CNI network can have this name.
+pub const INTERNAL_NETWORK: &str = "Docker (internal)";

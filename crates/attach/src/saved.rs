@@ -110,6 +110,12 @@ impl SavedAttachments {
         Some(Self(state_directory.join(DIRECTORY))).filter(|saved| saved.0.is_dir())
     }
 
+    /// The directory's path.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.0
+    }
+
     /// Reads all attachments. A damaged file does not affect the others.
     ///
     /// # Errors

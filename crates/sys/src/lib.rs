@@ -9,6 +9,7 @@
 //! - [`inject`]: sending a packet as a pod or as the host
 //! - [`multicast`]: multicast capture and injection
 //! - [`handover`]: passing file descriptors to another process
+//! - [`inotify`]: waiting for new files
 //! - [`wake`]: interruptible waits
 //! - `aes_gcm`: AES-GCM from `ring`, with CPU detection and key wiping
 //! - [`timer`]: a pollable timer
@@ -25,6 +26,7 @@ mod error;
 pub mod handover;
 pub mod heap;
 pub mod inject;
+pub mod inotify;
 pub mod multicast;
 pub mod netlink;
 pub mod netns;

@@ -244,3 +244,16 @@ fn names_in_the_overlays_reverse_zones_are_never_forwarded() {
         assert!(output.contains(status), "{output}");
     }
 }
+
+#[test]
+fn queries_of_a_local_only_client_are_not_forwarded() {
+    let network = Network::new(TWO_SERVERS);
+    let queried = network.serve(FIRST, |query, _| private(query));
+    let dns = network.forwarder(|_| {});
+    assert_eq!(network.glibc("pod", "open.test"), addresses(&[10]));
+    dns.set_local_only(["127.0.0.1", FORWARDER].map(|client| client.parse().unwrap()).into());
+    assert_eq!(network.glibc("pod", "secret.test"), addresses(&[]));
+    assert!(network.glibc("pod", "web.localhost").contains("127.0.0.1"));
+    let names = queried.lock().unwrap().join(" ");
+    assert!(names.contains("open") && !names.contains("secret"), "{names}");
+}

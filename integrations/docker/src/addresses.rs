@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use ipnet::Ipv4Net;
+use meshwork_api::dns::INTERNAL_NETWORK;
 use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, PodIdentity};
 
 use crate::driver::{Driver, lock};
@@ -173,7 +174,7 @@ fn reservation(key: &str, network: &Network, address: Option<Ipv4Addr>) -> Lease
         claim: address.is_some(),
         pool: Some(network.pool_name()),
         mtu: network.mtu,
-        network: Some("Docker".to_owned()),
+        network: Some(if network.internal { INTERNAL_NETWORK } else { "Docker" }.to_owned()),
         address_only: false,
         masquerade: !network.internal,
     }

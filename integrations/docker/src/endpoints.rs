@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::link::Mac;
-use meshwork_api::model::{Lease, LeaseName, PodIdentity, Status};
+use meshwork_api::model::{Lease, LeaseName, PodIdentity, Status, StatusReport};
 use meshwork_attach::selectable_labels;
 use serde_json::{Value, json};
 
@@ -17,6 +17,9 @@ use crate::state::{Container, Endpoint, Joined, Network};
 use crate::{link, names, pools};
 
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
+
+pub(crate) const POLICY_BYPASS: &str = "published ports and outbound traffic use docker_gwbridge, where network policy \
+    does not apply; remove --publish, or create the network with --opt allow-policy-bypass=true";
 
 pub(crate) fn create(driver: &Driver, request: &EndpointRequest) -> Result<Value> {
     if driver.store.read(|state| state.replacements.contains_key(&request.network)) {
@@ -43,6 +46,10 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
     let network = driver.store.network(gateway)?;
     // Docker can publish ports only on a bridge, and the replies need the default route.
     let is_default = !network.internal && request.options.published_ports.is_empty();
+    let bypasses_policy = !is_default && !network.internal && !network.allow_policy_bypass;
+    if bypasses_policy && when_ready(|| uses_policy(driver))? {
+        return Err(Error::Invalid(format!("cannot connect the container: {POLICY_BYPASS}")));
+    }
     let mut routes = when_ready(|| destinations(driver, &key, &endpoint, &network, is_default))?;
     driver.store.read(|state| {
         let links = state.endpoints.values().filter_map(|other| other.joined.as_ref());
@@ -52,7 +59,7 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
         Ok(container) => when_ready(|| admit(driver, &key, netns, &container))?,
         Err(error) => tracing::info!(%error, "a container's link stays down until Docker reports its labels"),
     }
-    let joined = Joined { netns: netns.clone(), routes: routes.clone() };
+    let joined = Joined { netns: netns.clone(), routes: routes.clone(), bypasses_policy };
     driver.store.update_endpoint(&key, |endpoint| endpoint.joined = Some(joined))?;
     driver.wake();
 
@@ -69,8 +76,16 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
 pub(crate) fn leave(driver: &Driver, request: &EndpointRequest) -> Result<()> {
     let Some((key, endpoint)) = driver.store.find_endpoint(|endpoint| endpoint.id == request.id) else { return Ok(()) };
     driver.store.update_endpoint(&key, |endpoint| endpoint.joined = None)?;
-    names::unconfigure_resolver(driver, &endpoint);
+    // After a reboot, dockerd removes stale endpoints before it serves its API, so the edit would wait for a timeout.
+    if link::exists(&key, &endpoint)? {
+        names::unconfigure_resolver(driver, &endpoint);
+    }
     Ok(())
+}
+
+/// Whether the node enforces network policy. A daemon that does not say so is assumed to.
+pub(crate) fn uses_policy(driver: &Driver) -> Result<bool> {
+    Ok(driver.mesh.get::<StatusReport>("/v1/status")?.policy_controller.unwrap_or(true))
 }
 
 /// What a container reaches through the link, whichever of its networks has the default route.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -28,6 +29,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
 const NOT_FOUND: u16 = 404;
+
+/// Where Docker's `docker.socket` unit listens.
+const SYSTEMD_SOCKETS: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Engine {
@@ -137,6 +141,18 @@ impl Engine {
         Self { client: Client::new(socket), root_directory: Arc::default() }
     }
 
+    /// Whether dockerd is stopped or stopping while systemd holds its socket, so that any request would start it again. The
+    /// PID file would not do: it exists until the end of a shutdown, during which connections queue up.
+    pub(crate) fn is_stopped(&self) -> bool {
+        let is_default = SYSTEMD_SOCKETS.iter().any(|socket| self.client.socket() == Path::new(socket));
+        if !is_default || !Path::new("/run/systemd/system").exists() {
+            return false;
+        }
+        let units = ["is-active", "docker.socket", "docker.service"];
+        let output = Command::new("systemctl").args(units).stdin(Stdio::null()).output();
+        output.is_ok_and(|output| awaits_activation(&String::from_utf8_lossy(&output.stdout)))
+    }
+
     pub(crate) fn info(&self) -> Result<Info> {
         Ok(self.get("/info")?.unwrap_or_default())
     }
@@ -146,6 +162,9 @@ impl Engine {
         let cached = lock(&self.root_directory).clone();
         if cached.exists() {
             return Ok(cached);
+        }
+        if self.is_stopped() {
+            return Err(self.failure("GET", "/info", "dockerd is stopped".to_owned()));
         }
         let current = self.info()?.docker_root_dir;
         lock(&self.root_directory).clone_from(&current);
@@ -215,5 +234,26 @@ impl Engine {
     fn failure(&self, method: &str, path: &str, why: String) -> Error {
         let route = path.split('?').next().unwrap_or(path);
         Error::Runtime { what: format!("{method} {route} on {}", self.client.socket().display()), why }
+    }
+}
+
+/// `states` are those of a socket unit and of its service, as `systemctl is-active` prints them.
+fn awaits_activation(states: &str) -> bool {
+    let mut states = states.split_whitespace();
+    states.next() == Some("active") && matches!(states.next(), Some("inactive" | "deactivating" | "failed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stopped_service_behind_an_active_socket_awaits_activation() {
+        for states in ["active\ninactive\n", "active\ndeactivating\n", "active\nfailed\n"] {
+            assert!(awaits_activation(states), "{states}");
+        }
+        for states in ["active\nactive\n", "active\nactivating\n", "inactive\ninactive\n", ""] {
+            assert!(!awaits_activation(states), "{states}");
+        }
     }
 }

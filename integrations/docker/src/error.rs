@@ -58,11 +58,19 @@ impl Error {
     /// Marks the failures that end once the node has started.
     pub(crate) fn classify(self) -> Self {
         match self {
-            Self::Mesh(error @ (ClientError::Unreachable { .. } | ClientError::Api { status: 503, .. })) => {
-                Self::NotReady(error)
-            }
+            Self::Mesh(error) if is_transient(&error) => Self::NotReady(error),
             other => other,
         }
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. } => true,
+        ClientError::Api { status: 503, error } => {
+            !matches!(error.code.as_str(), "no_space" | "range_exhausted" | "quarantined" | "leaving")
+        }
+        _ => false,
     }
 }
 
@@ -74,5 +82,22 @@ impl FailureLog {
     pub(crate) fn report(&mut self, failures: Vec<String>) {
         failures.iter().filter(|failure| !self.0.contains(failure)).for_each(|failure| tracing::warn!("{failure}"));
         self.0 = failures;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meshwork_api::model::ErrorDetail;
+
+    use super::*;
+
+    #[test]
+    fn a_full_pool_is_not_taken_for_a_starting_node() {
+        let is_retried = |code: &str| {
+            let error = ErrorDetail { code: code.to_owned(), message: String::new(), hint: String::new() };
+            Error::Mesh(ClientError::Api { status: 503, error }).classify().to_string().contains(NOT_READY)
+        };
+        assert!(is_retried("waiting_for_ring") && is_retried("no_rules"));
+        assert!(!is_retried("no_space") && !is_retried("range_exhausted"));
     }
 }

@@ -70,13 +70,19 @@ pub(crate) fn release_pool(driver: &Driver, request: &AddressRequest) -> Result<
 
 /// Forgets a network that Docker has removed.
 pub(crate) fn forget(driver: &Driver, gateway: Ipv4Addr) -> Result<()> {
-    let network = driver.store.update(|state| {
+    let pool = driver.store.update(|state| {
         state.endpoints.retain(|_, endpoint| endpoint.gateway != gateway);
-        state.networks.remove(&gateway)
+        let network = state.networks.remove(&gateway)?;
+        // A pool that the user named outlives the network.
+        let pool = (network.pool.is_none() && !network.namespace.is_empty()).then(|| network.pool_name())?;
+        state.pool_removals.insert(pool.clone());
+        Some(pool)
     })?;
-    // A pool that the user named outlives the network.
-    if let Some(network) = network.filter(|network| network.pool.is_none() && !network.namespace.is_empty()) {
-        pools::remove_if_unused(&driver.mesh, network.pool_name());
+    // After a failure, reconciliation tries again.
+    if let Some(pool) = pool
+        && matches!(pools::remove_if_unused(&driver.mesh, &pool), Ok(true))
+    {
+        driver.store.update(|state| state.pool_removals.remove(&pool))?;
     }
     driver.wake();
     Ok(())
@@ -107,23 +113,27 @@ fn parse_options(options: &NetworkOptions) -> Result<Network> {
     let mut network = Network { internal: options.internal, ..Network::default() };
     for (key, value) in &options.driver {
         let invalid = |remedy: &str| Error::Invalid(format!("invalid driver option {key}={value}; {remedy}"));
+        let boolean = || match value.trim().to_ascii_lowercase().as_str() {
+            "" | "true" | "yes" | "on" | "1" => Ok(true),
+            "false" | "no" | "off" | "0" => Ok(false),
+            _ => Err(invalid("use true or false")),
+        };
         match key.as_str() {
             "pool" if is_pool_name(value) => network.pool = Some(value.clone()),
             "pool" => return Err(invalid("use up to 63 letters, digits, `-`, `_` or `.`")),
-            "isolated" => {
-                network.isolated = Some(match value.trim().to_ascii_lowercase().as_str() {
-                    "" | "true" | "yes" | "on" | "1" => true,
-                    "false" | "no" | "off" | "0" => false,
-                    _ => return Err(invalid("use true or false")),
-                });
-            }
+            "isolated" => network.isolated = Some(boolean()?),
+            "allow-policy-bypass" => network.allow_policy_bypass = boolean()?,
             "com.docker.network.driver.mtu" => {
                 let mtu = value.trim().parse::<u32>().ok().filter(|mtu| *mtu >= MIN_MTU);
                 network.mtu = Some(mtu.ok_or_else(|| invalid(&format!("use a number of at least {MIN_MTU}")))?);
             }
             // Docker adds options of its own, and multicast is always on.
             _ if key.starts_with("com.docker.") || key == "works.weave.multicast" => {}
-            _ => return Err(invalid("the options are pool, isolated and com.docker.network.driver.mtu")),
+            _ => {
+                return Err(invalid(
+                    "the options are pool, isolated, allow-policy-bypass and com.docker.network.driver.mtu",
+                ));
+            }
         }
     }
     Ok(network)
@@ -186,6 +196,8 @@ mod tests {
             parse_options(&NetworkOptions { driver: [(key.to_owned(), value.to_owned())].into(), internal: false })
         };
         assert_eq!(parse("isolated", "False").unwrap().isolated, Some(false));
+        assert!(parse("allow-policy-bypass", "true").unwrap().allow_policy_bypass);
+        assert!(!parse("allow-policy-bypass", "no").unwrap().allow_policy_bypass);
         assert_eq!(parse("pool", "db").unwrap().pool_name(), "db");
         assert_eq!(parse("com.docker.network.driver.mtu", "1300").unwrap().mtu, Some(1300));
         assert_eq!(parse("works.weave.multicast", "true").unwrap(), Network::default());

@@ -1,7 +1,7 @@
 //! Maps networks to address pools. Hosts derive the same pool from the same name, which makes their networks one.
 
 use ipnet::{IpNet, Ipv4Net};
-use meshwork_api::client::Client;
+use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest};
 
 use crate::error::{Error, Result};
@@ -38,9 +38,14 @@ pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Pool> {
     Ok(pool.clone())
 }
 
-/// `meshd` refuses while a container on any host uses the pool. That host removes it later.
-pub(crate) fn remove_if_unused(mesh: &Client, name: String) {
-    if let Err(error) = mesh.remove_pool(&PoolRemoval { name, ..PoolRemoval::default() }) {
-        tracing::debug!(%error, "kept the pool of a removed network");
+/// Returns false while a container on any host uses the pool.
+pub(crate) fn remove_if_unused(mesh: &Client, name: &str) -> Result<bool> {
+    match mesh.remove_pool(&PoolRemoval { name: name.to_owned(), ..PoolRemoval::default() }) {
+        Err(ClientError::Api { error, .. }) if error.code == "pool_in_use" => Ok(false),
+        Err(ClientError::Api { error, .. }) if matches!(error.code.as_str(), "unknown_pool" | "pool_is_flag") => {
+            Ok(true)
+        }
+        Err(error) => Err(error.into()),
+        Ok(()) => Ok(true),
     }
 }

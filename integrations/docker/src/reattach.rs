@@ -4,6 +4,7 @@
 //! its runtime is asked only when that fails.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::thread;
@@ -13,6 +14,7 @@ use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::Leases;
 use meshwork_attach::saved::{Runtime, SavedAttachment, SavedAttachments};
 use meshwork_attach::{AttachError, AttachRequest, DetachRequest, attach, detach, sandbox_of};
+use meshwork_sys::inotify::DirectoryWatch;
 use meshwork_sys::netlink::Netlink;
 use tokio::process::Command;
 use tokio::runtime::Handle;
@@ -33,13 +35,14 @@ pub(crate) struct Reattacher {
     engine: Engine,
     saved: SavedAttachments,
     runtime: Handle,
-    /// When each detached container was first found so, and when its runtime was last asked.
-    detached: BTreeMap<(String, String), (Instant, Instant)>,
+    /// When each detached container was first found so.
+    detached: BTreeMap<(String, String), Instant>,
+    podman_asked: Option<Instant>,
 }
 
 impl Reattacher {
     pub(crate) fn new(mesh: Client, engine: Engine, saved: SavedAttachments, runtime: Handle) -> Self {
-        Self { mesh, engine, saved, runtime, detached: BTreeMap::new() }
+        Self { mesh, engine, saved, runtime, detached: BTreeMap::new(), podman_asked: None }
     }
 
     pub(crate) fn run(mut self) {
@@ -48,8 +51,20 @@ impl Reattacher {
             log.report(
                 self.pass().unwrap_or_else(|error| vec![format!("failed to check attached containers: {error}")]),
             );
+            if let Err(error) = self.wait_while_empty() {
+                tracing::debug!(%error, "failed to watch the saved attachments; polling instead");
+            }
             thread::sleep(INTERVAL);
         }
+    }
+
+    fn wait_while_empty(&self) -> io::Result<()> {
+        if !self.saved.list()?.is_empty() {
+            return Ok(());
+        }
+        let watch = DirectoryWatch::new(self.saved.directory())?;
+        // One may have been saved before the watch began.
+        if self.saved.list()?.is_empty() { watch.wait() } else { Ok(()) }
     }
 
     /// Returns the failures of single containers.
@@ -67,13 +82,32 @@ impl Reattacher {
         for saved in &detached {
             self.release_stale(saved)?;
         }
+        let mut is_podman_due = self.podman_asked.is_none_or(|asked| asked.elapsed() >= PODMAN_INTERVAL);
         for saved in &detached {
-            let (key, now) = ((saved.container.clone(), saved.interface.clone()), Instant::now());
-            let (since, asked) = before.get(&key).copied().unwrap_or((now, now));
-            let is_due =
-                saved.runtime == Runtime::Docker || now - since < RESTART_WINDOW || now - asked >= PODMAN_INTERVAL;
-            self.detached.insert(key, (since, if is_due { now } else { asked }));
-            if is_due && let Err(error) = self.follow(saved) {
+            let key = (saved.container.clone(), saved.interface.clone());
+            let since = before.get(&key).copied().unwrap_or_else(Instant::now);
+            is_podman_due |= saved.runtime == Runtime::Podman && since.elapsed() < RESTART_WINDOW;
+            self.detached.insert(key, since);
+        }
+        let uses = |runtime: Runtime| detached.iter().any(|saved| saved.runtime == runtime);
+        let polls_docker = uses(Runtime::Docker) && !self.engine.is_stopped();
+        let mut podman = None;
+        if is_podman_due && uses(Runtime::Podman) {
+            self.podman_asked = Some(Instant::now());
+            match self.podman_pids() {
+                Ok(pids) => podman = Some(pids),
+                Err(error) => failures.push(format!("failed to reattach podman's containers: {error}")),
+            }
+        }
+        for saved in &detached {
+            let pid = match (saved.runtime, &podman) {
+                (Runtime::Docker, _) if polls_docker => {
+                    self.engine.container(&saved.container).map(|found| found.map(|details| details.state.pid))
+                }
+                (Runtime::Podman, Some(pids)) => Ok(pids.get(&saved.container).copied()),
+                _ => continue,
+            };
+            if let Err(error) = pid.and_then(|pid| self.follow(saved, pid)) {
                 failures.push(format!("failed to reattach {}: {error}", saved.pod.name));
             }
         }
@@ -94,11 +128,8 @@ impl Reattacher {
         )?)
     }
 
-    fn follow(&self, saved: &SavedAttachment) -> Result<()> {
-        let pid = match saved.runtime {
-            Runtime::Docker => self.engine.container(&saved.container)?.map(|details| details.state.pid),
-            Runtime::Podman => self.podman_pid(&saved.container)?,
-        };
+    /// `pid` is 0 if the container is stopped, and `None` if it does not exist.
+    fn follow(&self, saved: &SavedAttachment, pid: Option<u32>) -> Result<()> {
         if pid == Some(0) {
             return Ok(());
         }
@@ -140,26 +171,47 @@ impl Reattacher {
         Ok(saved.clone().with_lease(&attachment?.lease))
     }
 
-    /// The PID of a container, 0 if it is stopped, or `None` if it does not exist.
-    fn podman_pid(&self, id: &str) -> Result<Option<u32>> {
+    /// The PIDs of all containers, by full ID.
+    fn podman_pids(&self) -> Result<BTreeMap<String, u32>> {
         let failure = |why: String| Error::Runtime { what: "run `podman ps`".to_owned(), why };
         let mut podman = Command::new("podman");
         // These variables select a remote host.
         podman.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION").stdin(Stdio::null()).kill_on_drop(true);
-        podman.args(["ps", "--all", "--format", "{{.Pid}}", "--filter"]).arg(format!("id={id}"));
+        podman.args(["ps", "--all", "--no-trunc", "--format", "{{.ID}} {{.Pid}}"]);
         let output = self.runtime.block_on(async { tokio::time::timeout(PODMAN_TIMEOUT, podman.output()).await });
         let output = output.map_err(|error| failure(error.to_string()))?.map_err(|error| failure(error.to_string()))?;
         if !output.status.success() {
             return Err(failure(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
         }
         let printed = String::from_utf8_lossy(&output.stdout);
-        let pid = printed.split_whitespace().next().map(str::parse::<u32>).transpose();
-        pid.map_err(|_| failure(format!("unexpected output {printed:?}")))
+        parse_pids(&printed).ok_or_else(|| failure(format!("unexpected output {printed:?}")))
     }
+}
+
+/// Any invalid line fails the list, because a container that is missing from it would be forgotten.
+fn parse_pids(printed: &str) -> Option<BTreeMap<String, u32>> {
+    let parse = |line: &str| {
+        let (id, pid) = line.split_once(' ')?;
+        Some((id.to_owned(), pid.trim().parse::<u32>().ok()?))
+    };
+    printed.lines().map(str::trim).filter(|line| !line.is_empty()).map(parse).collect()
 }
 
 /// The link ends with its namespace. The namespace is checked too, because a later one may reuse the link's name.
 fn is_attached(saved: &SavedAttachment) -> Result<bool> {
     let is_same = sandbox_of(&saved.netns).is_ok_and(|sandbox| sandbox == saved.sandbox);
     Ok(is_same && Netlink::connect()?.link(&saved.host_interface)?.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn podmans_list_is_read_whole_or_not_at_all() {
+        let expected = BTreeMap::from([("ab".to_owned(), 7), ("cd".to_owned(), 0)]);
+        assert_eq!(parse_pids("ab 7\ncd 0\n\n"), Some(expected));
+        assert_eq!(parse_pids(""), Some(BTreeMap::new()));
+        assert_eq!(parse_pids("ab 7\ncd\n"), None);
+    }
 }

@@ -22,6 +22,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long Docker must not list an object before it is forgotten. It exceeds the time that creating one can take.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long the removal of a pool is retried while containers use it. Hosts learn of each other's releases by gossip, so two
+/// that remove a network together are both refused at first.
+const POOL_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
+
 pub(crate) fn run(driver: &Driver, woken: &Receiver<()>) {
     let mut reconciler = Reconciler::new(driver);
     let mut log = FailureLog::default();
@@ -45,6 +49,10 @@ struct Reconciler<'a> {
     missing: BTreeMap<String, Instant>,
     /// The networks whose pool has been created and whose stopped containers have been checked.
     settled: BTreeSet<String>,
+    /// When the removal of each pool was first refused.
+    refused_removals: BTreeMap<String, Instant>,
+    /// The endpoints whose policy bypass has been logged.
+    reported_bypasses: BTreeSet<String>,
     awaits_network: bool,
     failures: Vec<String>,
 }
@@ -52,7 +60,8 @@ struct Reconciler<'a> {
 impl<'a> Reconciler<'a> {
     fn new(driver: &'a Driver) -> Self {
         let (missing_before, missing, settled, awaits_network, failures) = Default::default();
-        Self { driver, missing_before, missing, settled, awaits_network, failures }
+        let (refused_removals, reported_bypasses) = Default::default();
+        Self { driver, missing_before, missing, settled, refused_removals, reported_bypasses, awaits_network, failures }
     }
 
     /// Returns the failures.
@@ -64,17 +73,40 @@ impl<'a> Reconciler<'a> {
         }
         let state = self.driver.store.read(State::clone);
         self.settled.retain(|id| state.networks.values().any(|network| network.id == *id));
-        for id in state.replacements.keys() {
+        self.refused_removals.retain(|name, _| state.pool_removals.contains(name));
+        self.reported_bypasses.retain(|key| state.endpoints.contains_key(key));
+        let is_unused = state.networks.is_empty() && state.replacements.is_empty();
+        let polls_docker = !is_unused && !self.driver.engine.is_stopped();
+        for id in state.replacements.keys().filter(|_| polls_docker) {
             let replaced = self.replacement(id);
             self.note("replace network", id, replaced);
         }
         let leases = addresses::release_leaked(self.driver);
         let leases = self.note("list", "leases", leases);
-        for (gateway, network) in &state.networks {
+        for (gateway, network) in state.networks.iter().filter(|_| polls_docker) {
             let reconciled = self.network(*gateway, network, &state, leases.as_deref());
             self.note("update network", &network.id, reconciled);
         }
+        for name in state.pool_removals.iter().filter(|_| leases.is_some()) {
+            let removed = self.remove_pool(name, &state);
+            self.note("remove pool", name, removed);
+        }
         std::mem::take(&mut self.failures)
+    }
+
+    fn remove_pool(&mut self, name: &str, state: &State) -> Result<()> {
+        let mesh = &self.driver.mesh;
+        // A network that was created again with other settings still needs the old pool removed.
+        let is_reused =
+            state.networks.values().any(|network| network.pool_name() == name && pools::ensure(mesh, network).is_ok());
+        if !is_reused && !pools::remove_if_unused(mesh, name)? {
+            let since = self.refused_removals.entry(name.to_owned()).or_insert_with(Instant::now);
+            if since.elapsed() < POOL_REMOVAL_TIMEOUT {
+                return Ok(());
+            }
+            tracing::info!(pool = name, "kept the pool of a removed network, because containers still use it");
+        }
+        self.driver.store.update(|state| state.pool_removals.remove(name)).map(drop)
     }
 
     fn replacement(&mut self, id: &str) -> Result<()> {
@@ -121,6 +153,11 @@ impl<'a> Reconciler<'a> {
             return if self.is_gone(key) { addresses::forget(self.driver, key, endpoint) } else { Ok(()) };
         };
         let Some(joined) = &endpoint.joined else { return Ok(()) };
+        // The controller was started after the container.
+        if joined.bypasses_policy && !self.reported_bypasses.contains(key) && endpoints::uses_policy(self.driver)? {
+            tracing::error!(container = name, "a container bypasses policy: {}", endpoints::POLICY_BYPASS);
+            self.reported_bypasses.insert(key.to_owned());
+        }
         match lease.filter(|lease| lease.routed && lease.pod.name == name) {
             Some(_) if endpoint.names.contains(name) => Ok(()),
             Some(lease) => names::publish(self.driver, key, lease),
@@ -146,15 +183,18 @@ impl<'a> Reconciler<'a> {
         if !self.driver.mesh.get::<Status>("/v1/status")?.ready {
             return Ok(false);
         }
+        let mut result = Ok(true);
         for stopped in self.driver.engine.stopped_containers(network)? {
             let Some(details) = self.driver.engine.container(&stopped.id)? else { continue };
             let restarts = !matches!(details.host_config.restart_policy.name.as_str(), "" | "no");
             if restarts && details.state.error.contains(NOT_READY) {
                 tracing::info!(container = stopped.id, "starting a container that was waiting for meshd");
-                self.driver.engine.start(&stopped.id)?;
+                if let Err(error) = self.driver.engine.start(&stopped.id) {
+                    result = Err(error);
+                }
             }
         }
-        Ok(true)
+        result
     }
 
     /// Records that Docker does not list an object, and returns whether that has lasted.

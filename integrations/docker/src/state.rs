@@ -25,6 +25,8 @@ pub(crate) struct State {
     pub(crate) endpoints: BTreeMap<String, Endpoint>,
     /// Networks that await [`crate::replace`], by ID, with the subnet that the user chose.
     pub(crate) replacements: BTreeMap<String, Option<Ipv4Net>>,
+    /// The pools of removed networks that `meshd` has not removed yet.
+    pub(crate) pool_removals: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -39,6 +41,8 @@ pub(crate) struct Network {
     pub(crate) isolated: Option<bool>,
     pub(crate) mtu: Option<u32>,
     pub(crate) internal: bool,
+    /// Containers may publish ports although that bypasses network policy.
+    pub(crate) allow_policy_bypass: bool,
 }
 
 impl Network {
@@ -77,6 +81,9 @@ pub(crate) struct Joined {
     pub(crate) netns: String,
     /// The destinations routed through this link. Docker fails if two links of a container have the same one.
     pub(crate) routes: BTreeSet<Ipv4Net>,
+    /// The container has published ports, and its network does not allow them beside a policy controller.
+    #[serde(default)]
+    pub(crate) bypasses_policy: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -425,6 +425,13 @@ impl Node {
         self.dirty.overlay = true;
     }
 
+    /// Stops DNS forwarding for the pods of internal networks. Must precede the routing of a new pod.
+    pub(super) fn update_dns_clients(&self) {
+        let Some(dns) = &self.io.dns else { return };
+        let (view, internal) = (self.io.allocator.view(), Some(meshwork_api::dns::INTERNAL_NETWORK));
+        dns.set_local_only(self.pods.special(&view, |lease| lease.origin.network.as_deref() == internal));
+    }
+
     pub(super) fn endpoints_changed(&mut self) {
         self.peering.set_own_endpoints(self.endpoints.advertised(self.host.endpoints()));
         self.dirty.record = true;

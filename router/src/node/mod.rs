@@ -488,6 +488,7 @@ impl Node {
         }
         if std::mem::take(&mut self.dirty.overlay) {
             self.update_pools(now);
+            self.update_dns_clients();
             self.io.kernel.apply(self.overlay());
             self.subscriptions.links_changed();
         }

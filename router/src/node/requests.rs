@@ -375,6 +375,7 @@ impl Node {
         self.pods.confirm(link.to_owned(), lease);
         self.subscriptions.link_created(link);
         self.update_pools(Instant::now());
+        self.update_dns_clients();
         self.io.kernel.route_pod(link.to_owned(), self.overlay())
     }
 

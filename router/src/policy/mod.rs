@@ -61,6 +61,11 @@ impl PolicyGate {
         self.known.borrow().registered
     }
 
+    /// Whether there is a controller, or `--policy-wait closed` requires one.
+    pub(crate) fn expects_controller(&self) -> bool {
+        self.is_registered() || self.wait() == PolicyWait::Closed
+    }
+
     /// Resolves once there is a controller.
     pub(crate) async fn registered(&self) {
         // Cannot fail, because this gate owns the sender.

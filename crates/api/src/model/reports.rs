@@ -25,11 +25,21 @@ pub struct StatusReport {
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
+    /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
+    #[serde(default)]
+    pub policy_controller: Option<bool>,
 }
 
 impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
-        Self { status, dead_peers: Vec::new(), node_encryption: None, datapath_workers: None, tcp_fallback: None }
+        Self {
+            status,
+            dead_peers: Vec::new(),
+            node_encryption: None,
+            datapath_workers: None,
+            tcp_fallback: None,
+            policy_controller: None,
+        }
     }
 }
 

@@ -60,11 +60,14 @@ fn compose_services_resolve_to_their_replicas_on_all_hosts() {
     one.sh("docker-compose down");
     two.wait_for_name("store-api-1", "db", &[&db[1]]);
     one.wait_for_leases(&[]);
-    let pools = || two.host.api().pools().unwrap();
-    wait_until("the release of host 1's addresses", || pools().pools.iter().map(|pool| pool.used).sum::<u64>() == 3);
+    let has_pool = || two.host.api().pools().unwrap().active("docker-store-back").is_some();
+    assert!(has_pool(), "host 2 still uses it");
+    // Host 2 cannot remove the pool itself at that moment.
+    two.host.kill().unwrap();
     two.sh("docker-compose down");
+    two.host.start().unwrap();
     two.wait_for_leases(&[]);
-    assert_eq!(pools().active("docker-store-back"), None);
+    wait_until("the removal of the pool", || !has_pool());
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
 
 #[test]
 #[ignore = "starts sixty containers"]
-fn a_network_without_an_ipam_driver_is_usable_at_once() {
+fn a_network_without_an_ipam_driver_is_replaced_and_gets_its_search_domain() {
     const ROUNDS: usize = 10;
     let lab = lab("dockerswap");
     for machine in boot_both(&lab) {
@@ -151,6 +154,9 @@ fn a_network_without_an_ipam_driver_is_usable_at_once() {
         let search = "run --rm --network net0 base grep -c net0.mesh.local /etc/resolv.conf || true";
         let late = (0..ROUNDS).filter(|_| machine.sh(search) != "1").count();
         figure(format_args!("{late} of {ROUNDS} containers started before their search domain was set"));
+        // Those counts depend on the load. A late container must still get the domain.
+        machine.sh("serve --name late --network net0");
+        machine.wait_for("docker exec late grep net0.mesh.local /etc/resolv.conf");
         took(&format!("{ROUNDS} networks and {} containers", 3 * ROUNDS), started.elapsed());
     }
 }

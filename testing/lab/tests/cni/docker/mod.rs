@@ -50,7 +50,8 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
     one.sh("docker network create -d meshwork shop");
     // Docker's own IPAM is replaced in the background, which a loaded machine may not finish before the next command.
     one.wait_for("docker network inspect -f '{{.IPAM.Driver}}' shop | grep meshwork");
-    two.sh("for name in shop other; do docker network create -d meshwork --ipam-driver meshwork $name; done");
+    two.sh("docker network create -d meshwork --ipam-driver meshwork shop");
+    two.sh("docker network create -d meshwork --ipam-driver meshwork --opt allow-policy-bypass=true other");
     one.sh("serve --name web --network shop --network-alias www");
     two.sh("serve --name client --network shop");
     let (web, client) = (one.address("web", "shop"), two.address("client", "shop"));
@@ -60,12 +61,23 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
     assert_eq!(two.wait_for(&format!("docker exec client {}", fetch("web"))), format!("hello {client}"));
     // These containers connect as soon as they start.
     assert!(two.sh(&format!("run --rm --network shop base {}", fetch(&web))).starts_with("hello 10."));
-    let denied = two.fails(&format!("run --rm --network shop --label egress=none base {}", probe(&web)));
-    let isolated = two.fails(&format!("run --rm --network other base {}", probe(&web)));
+    let first = two.fails(&format!("run --rm --network shop --label egress=none base {}", probe(&web)));
+    assert!(first.contains("socat"), "{first}");
+
+    // A link that is still down would also block a probe, so each of these containers first accepts a connection.
+    two.sh("serve --name denied --network shop --label egress=none; serve --name isolated --network other");
+    two.wait_for(&format!("docker exec client {}", fetch(&two.address("denied", "shop"))));
+    two.wait_for(&format!("run --rm --network other base {}", fetch(&two.address("isolated", "other"))));
+    let [denied, isolated] =
+        ["denied", "isolated"].map(|name| two.fails(&format!("docker exec {name} {}", probe(&web))));
     assert!(denied.contains("timed out") && isolated.contains("socat"), "{denied}\n{isolated}");
 
+    let refused = two.fails("run --rm --network shop --publish 8080:80 base true");
+    assert!(refused.contains("allow-policy-bypass"), "{refused}");
+    two.sh("run --rm --network other --publish 8080:80 base true");
+
     one.sh("docker rm --force web");
-    two.sh("docker rm --force client");
+    two.sh("docker rm --force client denied isolated");
     one.wait_for_leases(&[]);
     two.wait_for_leases(&[]);
 }
