@@ -28,6 +28,9 @@ pub struct StatusReport {
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
+    /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
+    #[serde(default)]
+    pub policy_controller: Option<bool>,
 }
 
 impl From<Status> for StatusReport {
@@ -39,6 +42,7 @@ impl From<Status> for StatusReport {
             datapath_workers: None,
             tcp_fallback: None,
             key_ids: Vec::new(),
+            policy_controller: None,
         }
     }
 }
