@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use ipnet::IpNet;
-use meshwork_sys::netlink::{self, Link, Netlink, RouteFilter, TableFamily};
+use meshwork_sys::netlink::{self, Link, Netlink, RouteFilter, RouteKind, TableFamily};
 use meshwork_sys::nft;
 use serde_json::Value;
 
@@ -37,6 +37,10 @@ pub(crate) struct RemoveArgs {
     /// Pod CIDR of that network; repeatable
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     range: Vec<IpNet>,
+
+    /// A Node's part of that CIDR, whose gateway or blackhole route is removed; repeatable
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    node_subnet: Vec<IpNet>,
 
     /// Name of flannel's bridge
     #[arg(long, value_name = "NAME", default_value = "cni0")]
@@ -70,8 +74,12 @@ pub(crate) fn run(args: &RemoveArgs) -> Result<(), ClusterError> {
     }
     let mut netlink = Netlink::connect()?;
     remove_links(&mut netlink, cni, &args.bridge, &args.range)?;
+    // Most routes went with the links. A wide pod CIDR may also contain those of a VPN or of Docker.
     for route in netlink.routes(RouteFilter::default())? {
-        if route.protocol != MESH_PROTOCOL && args.range.iter().any(|range| range.contains(&route.destination)) {
+        let is_indirect = route.gateway.is_some() || route.kind == RouteKind::Blackhole;
+        let is_node_subnet = args.node_subnet.contains(&route.destination)
+            && args.range.iter().any(|range| range.contains(&route.destination));
+        if route.protocol != MESH_PROTOCOL && is_indirect && is_node_subnet {
             netlink.delete_route(&route)?;
             report("route", &route.destination.to_string())?;
         }

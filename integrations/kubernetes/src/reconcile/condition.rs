@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 const TYPE: &str = "NetworkUnavailable";
+const NOT_READY: &str = "MeshworkIsNotReady";
 
 /// Limits the requests if they fail, or if another controller keeps reverting the condition.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,7 +51,19 @@ impl NodeCondition {
     }
 
     pub(super) async fn reconcile(&mut self, ready: bool, message: &str) {
-        let (status, reason) = if ready { ("False", "MeshworkIsReady") } else { ("True", "MeshworkIsNotReady") };
+        self.write(ready, if ready { "MeshworkIsReady" } else { NOT_READY }, message).await;
+    }
+
+    /// Clears the condition if Meshwork set it. flannel and Weave Net clear it only when they start.
+    pub(super) async fn withdraw(&mut self) {
+        let is_ours = self.observed.borrow().as_ref().is_some_and(|observed| observed["reason"] == NOT_READY);
+        if is_ours {
+            self.write(true, "MeshworkIsNotInUse", "New pods on this node use the previous pod network").await;
+        }
+    }
+
+    async fn write(&mut self, ready: bool, reason: &str, message: &str) {
+        let status = if ready { "False" } else { "True" };
         let Some(observed) = self.observed.borrow().clone() else { return };
         let is_transition = observed["status"] != status;
         // The causes of an outage contain durations, which change in every pass.

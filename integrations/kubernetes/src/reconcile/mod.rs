@@ -150,9 +150,11 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
         }
         // After a timeout, the next pass retries.
         let _ = timeout(API_SERVER_TIMEOUT, async {
-            // A node on the old network stays schedulable whatever the state of meshd.
-            if matches!(reconciler.mode, Mode::Normal | Mode::Override) {
-                reporter.report(status, reconciler.plugins.warning()).await;
+            match reconciler.mode {
+                Mode::Normal | Mode::Override => reporter.report(status, reconciler.plugins.warning()).await,
+                // A node on the old network stays schedulable whatever the state of meshd.
+                Mode::Withhold => reporter.withdraw().await,
+                Mode::Unknown => {}
             }
             reporter.report_pods(&quarantined).await;
         })

@@ -92,6 +92,12 @@ impl Reporter {
         }
     }
 
+    /// Stops blocking the scheduling of pods, which do not need the daemon.
+    pub(super) async fn withdraw(&mut self) {
+        self.unready = None;
+        self.condition.withdraw().await;
+    }
+
     /// Publishes an event for each quarantined pod.
     pub(super) async fn report_pods(&mut self, quarantined: &[Lease]) {
         self.quarantined.retain(|reported| quarantined.iter().any(|lease| lease.sandbox == *reported));

@@ -6,10 +6,10 @@ use serde_json::json;
 
 use super::cluster::{Cluster, Installed, SETTINGS};
 use super::helpers::Helpers;
-use super::plan::{MIGRATE_FROM, check_node_addresses, join};
+use super::plan::{MIGRATE_FROM, check_linux_only, check_node_addresses, join};
 use super::progress::{Network, NodeProgress, pending};
-use super::source::OldNetwork;
-use super::{HELPER_NAME, say, text};
+use super::source::{Kind, OldNetwork};
+use super::{HELPER_NAME, items, say, text};
 use crate::output::text_to_stdout;
 use crate::table::variant_name;
 
@@ -28,10 +28,11 @@ pub(super) fn run(cluster: &Cluster<'_>, installed: &Installed) -> anyhow::Resul
     let recorded = interrupted(cluster, installed)?;
     let is_resumed = recorded.is_some();
     let old = recorded.map_or_else(|| cluster.old_network(), Ok)?;
-    let nodes = cluster.list(&["nodes"])?;
-    check_node_addresses(&old, &nodes)?;
-    let nodes = NodeProgress::all(&nodes, &cluster.list(&["pods", "-A"])?, &old.ranges);
+    let objects = cluster.list(&["nodes"])?;
+    check_node_addresses(&old, &objects)?;
+    let nodes = NodeProgress::all(&objects, &cluster.list(&["pods", "-A"])?, &old.ranges);
     if !is_resumed {
+        check_linux_only(&objects)?;
         let pending = pending(&nodes, &[], Network::Meshwork)?;
         if !pending.is_empty() {
             bail!(
@@ -52,16 +53,20 @@ pub(super) fn run(cluster: &Cluster<'_>, installed: &Installed) -> anyhow::Resul
         cluster.run(&[&["delete", "daemonset", &set.name, "--namespace", &set.namespace], &options[..]].concat())?;
         say(&set.to_string(), "deleted")?;
     }
-    let options = [
+    let mut options = vec![
         format!("--cni={}", variant_name(&old.kind)),
         format!("--network={}", old.network),
         format!("--bridge={}", old.bridge),
         format!("--range={}", join(&old.ranges, ",")),
     ];
+    // Weave Net ignores the Nodes' pod CIDRs.
+    if old.kind == Kind::Flannel {
+        let subnets = objects.iter().flat_map(|node| items(&node["spec"]["podCIDRs"]));
+        options.extend(subnets.map(|subnet| format!("--node-subnet={}", text(subnet))));
+    }
+    let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    helpers.clean(&names, &options.each_ref().map(String::as_str), |node, log| {
-        log.lines().try_for_each(|line| say(node, line))
-    })?;
+    helpers.clean(&names, &options, |node, log| log.lines().try_for_each(|line| say(node, line)))?;
 
     // Until the daemons restart, they accept the old range as a source.
     let (namespace, daemon_set) = (format!("--namespace={}", ours.namespace), format!("daemonset/{}", ours.name));

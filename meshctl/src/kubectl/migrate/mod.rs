@@ -3,7 +3,7 @@
 //! Both networks run on every node until the end. A Node label tells our sidecar which one new pods join.
 //!
 //! - [`source`], [`weave`], [`flannel`]: read the old installation
-//! - [`plan`], [`progress`]: decide what to do, without I/O
+//! - [`plan`], [`policies`], [`progress`]: decide what to do, without I/O
 //! - [`node`], [`finish`]: do it, through [`cluster`] and the pods of [`helpers`]
 
 mod cluster;
@@ -12,6 +12,7 @@ mod flannel;
 mod helpers;
 mod node;
 mod plan;
+mod policies;
 mod progress;
 mod source;
 #[cfg(test)]
@@ -165,6 +166,11 @@ fn move_nodes(
             "Meshwork is installed without {MIGRATE_FROM}={range}; upgrade it with the output of `kubectl meshwork migrate \
              values`, and restart its DaemonSet"
         );
+    }
+    if target == Network::Meshwork {
+        plan::check_linux_only(&nodes)?;
+        let all = cluster.list(&["networkpolicies.networking.k8s.io", "-A"])?;
+        policies::check_exceptions(&all, &old.ranges, &installed.ranges("MESHD_IPAM_RANGE"))?;
     }
     let nodes = NodeProgress::all(&nodes, &cluster.list(&["pods", "-A"])?, &old.ranges);
     let pending = progress::pending(&nodes, &arguments.nodes, target)?;

@@ -9,7 +9,7 @@ use super::super::install::rolled_out;
 use super::super::{SELECTOR, is_ready};
 use super::cluster::Cluster;
 use super::helpers::{self, Helpers};
-use super::progress::{self, Network, NodeProgress, controller, is_helper};
+use super::progress::{self, Network, NodeProgress, controller, has_local_data, is_helper};
 use super::source::{ObjectName, OldNetwork};
 use super::{MoveArguments, say, text};
 
@@ -144,6 +144,9 @@ impl Mover<'_> {
                 return Ok(format!("{name} is a static pod; move its manifest away and back to restart it"));
             }
             None if !self.arguments.force => bail!("the pod {name} has no controller; delete it, or add --force"),
+            _ if has_local_data(pod) && !self.arguments.delete_emptydir_data => {
+                bail!("the pod {name} has an emptyDir volume; delete it, or add --delete-emptydir-data")
+            }
             _ => {}
         }
         let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", name.namespace, name.name);

@@ -8,7 +8,8 @@ use meshwork_pod_network::ClusterNetworks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::progress::{Network, NodeProgress, controller, is_helper};
+use super::policies::{admits_moved_pods, blocks_moved_pods};
+use super::progress::{Network, NodeProgress, controller, has_local_data, is_helper};
 use super::source::{Kind, ObjectName, OldNetwork, Setting};
 use super::{items, text};
 use crate::table::columns;
@@ -45,6 +46,7 @@ pub(super) struct Plan {
 impl Plan {
     /// `requested` has at most one range per family. The others are chosen.
     pub(super) fn new(mut old: OldNetwork, cluster: &Snapshot, requested: &[IpNet]) -> anyhow::Result<Self> {
+        check_linux_only(&cluster.nodes)?;
         check_node_addresses(&old, &cluster.nodes)?;
         let new_ranges = new_ranges(&old, &cluster.networks, requested)?;
         let family = match [true, false].map(|is_v4| old.ranges.iter().any(|range| range.addr().is_ipv4() == is_v4)) {
@@ -96,7 +98,16 @@ pub(super) fn join<T: ToString>(items: &[T], separator: &str) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator)
 }
 
-/// Everything in the old range is treated as a pod, and its routes are deleted at the end.
+/// Pods on Windows nodes cannot move, and would be cut off when the old network is removed from the others.
+pub(super) fn check_linux_only(nodes: &[Value]) -> anyhow::Result<()> {
+    if let Some(node) = nodes.iter().find(|node| node["status"]["nodeInfo"]["operatingSystem"] == "windows") {
+        let name = text(&node["metadata"]["name"]);
+        bail!("cannot migrate: the node {name} runs Windows, which Meshwork does not support; remove it first");
+    }
+    Ok(())
+}
+
+/// Everything in the old range is treated as a pod.
 pub(super) fn check_node_addresses(old: &OldNetwork, nodes: &[Value]) -> anyhow::Result<()> {
     let addresses = nodes.iter().flat_map(|node| items(&node["status"]["addresses"]));
     for address in addresses.flat_map(|entry| text(&entry["address"]).parse::<IpAddr>()) {
@@ -165,10 +176,15 @@ fn notes(old: &OldNetwork, ranges: &[IpNet], cluster: &Snapshot) -> Vec<String> 
              review them, or set policy.enabled=false."
         ),
     });
-    let stale = cluster.policies.iter().filter(|policy| names_old_range(policy, &old.ranges, ranges));
-    notes.extend(stale.map(|policy| {
-        format!("NetworkPolicy {} has an ipBlock for the old range; add {new} first.", ObjectName::of(policy))
-    }));
+    for policy in &cluster.policies {
+        let name = ObjectName::of(policy);
+        if blocks_moved_pods(policy, &old.ranges, ranges) {
+            notes.push(format!("NetworkPolicy {name} has an ipBlock for the old range; add {new} first."));
+        }
+        if admits_moved_pods(policy, &old.ranges, ranges) {
+            notes.push(format!("NetworkPolicy {name} excepts the old range; except {new} too, or `start` refuses."));
+        }
+    }
     notes.push(format!(
         "Firewalls, NetworkPolicy ipBlocks and kube-proxy's clusterCIDR that name the old range need {new}."
     ));
@@ -183,25 +199,6 @@ fn notes(old: &OldNetwork, ranges: &[IpNet], cluster: &Snapshot) -> Vec<String> 
     let owner = |pod: &Value| controller(pod).map(|owner| text(&owner["kind"]).to_owned());
     list("Pods without a controller need --force and are not recreated", &|pod| owner(pod).is_none());
     list("Static pods must be restarted by hand when their node moves", &|pod| owner(pod).as_deref() == Some("Node"));
-    list("Pods with an emptyDir need --delete-emptydir-data", &|pod| {
-        owner(pod).as_deref() != Some("DaemonSet")
-            && items(&pod["spec"]["volumes"]).any(|volume| volume.get("emptyDir").is_some())
-    });
+    list("Pods with an emptyDir need --delete-emptydir-data", &has_local_data);
     notes
-}
-
-/// Whether a policy has an `ipBlock` that overlaps an old range, and that no block extends to the new one.
-fn names_old_range(policy: &Value, old: &[IpNet], new: &[IpNet]) -> bool {
-    let peers = [("ingress", "from"), ("egress", "to")]
-        .into_iter()
-        .flat_map(|(rules, peers)| items(&policy["spec"][rules]).flat_map(move |rule| items(&rule[peers])));
-    let (mut allowed, mut excepted) = (Vec::<IpNet>::new(), Vec::<IpNet>::new());
-    for block in peers.map(|peer| &peer["ipBlock"]) {
-        allowed.extend(text(&block["cidr"]).parse::<IpNet>());
-        excepted.extend(items(&block["except"]).flat_map(|range| text(range).parse::<IpNet>()));
-    }
-    let overlaps = |blocks: &[IpNet], ranges: &[IpNet]| {
-        blocks.iter().any(|block| ranges.iter().any(|range| range.contains(block) || block.contains(range)))
-    };
-    [allowed, excepted].iter().any(|blocks| overlaps(blocks, old) && !overlaps(blocks, new))
 }

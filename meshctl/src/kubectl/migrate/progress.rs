@@ -123,3 +123,9 @@ pub(super) fn is_helper(pod: &Value) -> bool {
 pub(super) fn controller(pod: &Value) -> Option<&Value> {
     items(&pod["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
 }
+
+/// Whether evicting the pod needs `--delete-emptydir-data`. DaemonSet pods are exempt, because every move replaces them.
+pub(super) fn has_local_data(pod: &Value) -> bool {
+    controller(pod).is_none_or(|owner| owner["kind"] != "DaemonSet")
+        && items(&pod["spec"]["volumes"]).any(|volume| volume.get("emptyDir").is_some())
+}

@@ -1,6 +1,6 @@
 //! Finds the pod network to replace among a cluster's DaemonSets. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::bail;
@@ -211,9 +211,20 @@ fn recognise(daemon_set: &Value) -> Option<(Kind, &Value)> {
         if image(container).starts_with("weave-kube") || runs("/weave/launch.sh") {
             Some((Kind::Weave, container))
         } else {
-            (runs("flanneld") || container["name"] == "kube-flannel").then_some((Kind::Flannel, container))
+            // A script in another image may only mention flanneld, as a monitor does.
+            let is_flannel = container["name"] == "kube-flannel"
+                || text(&container["command"][0]).ends_with("flanneld")
+                || (image(container).contains("flannel") && runs("flanneld"));
+            is_flannel.then_some((Kind::Flannel, container))
         }
     })
+}
+
+/// What the DaemonSets of one installation share: the namespace and the mounted ConfigMaps.
+fn installation(daemon_set: &Value) -> (&str, BTreeSet<&str>) {
+    let volumes = items(&daemon_set["spec"]["template"]["spec"]["volumes"]);
+    let config_maps = volumes.filter_map(|volume| volume["configMap"]["name"].as_str()).collect();
+    (text(&daemon_set["metadata"]["namespace"]), config_maps)
 }
 
 pub(super) fn detect(daemon_sets: &[Value], config_maps: ConfigMaps<'_>) -> anyhow::Result<OldNetwork> {
@@ -236,7 +247,14 @@ pub(super) fn detect(daemon_sets: &[Value], config_maps: ConfigMaps<'_>) -> anyh
         Kind::Weave => weave::read(set, &container, config_maps),
     };
     let mut old = read.map_err(|error| error.context(format!("cannot read the settings of {name}")))?;
-    old.daemon_sets = found.iter().map(|(set, _)| ObjectName::of(set)).collect();
+    for &(other, _) in &found {
+        if installation(other) == installation(set) {
+            old.daemon_sets.push(ObjectName::of(other));
+        } else {
+            let note = "has another configuration, so `finish` does not delete it";
+            old.settings.push(Setting::new(format!("DaemonSet {}", ObjectName::of(other)), note));
+        }
+    }
     old.settings.extend(container.unread());
     Ok(old)
 }

@@ -4,7 +4,8 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::plan::{Plan, Snapshot};
-use super::progress::{Network, NodeProgress, pending};
+use super::policies::{blocks_moved_pods, check_exceptions};
+use super::progress::{Network, NodeProgress, has_local_data, pending};
 use super::source::{Kind, OldNetwork, detect};
 
 const SECRET: &str = "hunter2";
@@ -218,4 +219,48 @@ fn an_interrupted_node_is_resumed_first_and_keeps_its_cordon() {
     assert_eq!(pending(&all, &[], Network::Old).unwrap(), ["e", "c", "d"]);
     assert_eq!(pending(&all, &["b".to_owned(), "c".to_owned()], Network::Meshwork).unwrap(), ["b"]);
     assert!(pending(&all, &["f".to_owned()], Network::Old).is_err());
+}
+
+#[test]
+fn ip_blocks_are_judged_rule_by_rule() {
+    let [old, new] = ["10.244.0.0/16", "10.32.0.0/12"].map(|range| [range.parse::<IpNet>().unwrap()]);
+    let block = |cidr: &str, except: &[&str]| json!({ "ipBlock": { "cidr": cidr, "except": except } });
+    let (pods, all) = (block("10.244.0.0/16", &[]), block("0.0.0.0/0", &[]));
+    let (stale, updated) = (block("0.0.0.0/0", &["10.244.0.0/16"]), block("0.0.0.0/0", &["10.0.0.0/8"]));
+    for (rules, is_blocked, is_refused) in [
+        (json!([{ "to": [pods] }, { "to": [all] }]), true, false),
+        (json!([{ "to": [pods, block("10.32.0.0/12", &[])] }]), false, false),
+        (json!([{ "to": [stale] }, { "to": [updated] }]), false, true),
+        (json!([{ "to": [updated] }]), false, false),
+        (json!([{ "to": [block("0.0.0.0/0", &["10.32.0.0/12"])] }]), true, false),
+    ] {
+        let policies = [json!({ "spec": { "egress": rules } })];
+        assert_eq!(blocks_moved_pods(&policies[0], &old, &new), is_blocked, "{rules}");
+        assert_eq!(check_exceptions(&policies, &old, &new).is_err(), is_refused, "{rules}");
+    }
+}
+
+#[test]
+fn other_daemon_sets_are_kept_and_windows_nodes_are_refused() {
+    let mut linux = flannel("linux", json!(["/opt/bin/flanneld", "--kube-subnet-mgr"]));
+    linux["status"] = json!({ "desiredNumberScheduled": 3 });
+    let mut windows = flannel("windows", json!(["powershell"]));
+    windows["spec"]["template"]["spec"]["volumes"][0]["configMap"]["name"] = "kube-flannel-windows-cfg".into();
+    let monitor = daemon_set("kube-flannel", "monitor", json!([{ "command": ["sh", "-c", "pgrep flanneld"] }]));
+    let old = read(&[linux, windows, monitor], &json!({ "net-conf.json": r#"{"Network":"10.244.0.0/16"}"# })).unwrap();
+    assert_eq!(json!(old.daemon_sets), json!([{ "namespace": "kube-flannel", "name": "linux" }]));
+    let nodes = vec![json!({ "status": { "nodeInfo": { "operatingSystem": "windows" } } })];
+    let error = Plan::new(old, &Snapshot { nodes, ..Snapshot::default() }, &[]).unwrap_err();
+    assert!(error.to_string().contains("runs Windows"), "{error}");
+}
+
+#[test]
+fn an_empty_dir_needs_consent_except_in_a_daemon_set() {
+    let needs_consent = |kind: &str, volume: Value| {
+        let owners = json!([{ "kind": kind, "controller": true }]);
+        has_local_data(&json!({ "metadata": { "ownerReferences": owners }, "spec": { "volumes": [volume] } }))
+    };
+    assert!(needs_consent("ReplicaSet", json!({ "emptyDir": {} })));
+    assert!(!needs_consent("ReplicaSet", json!({ "secret": {} })));
+    assert!(!needs_consent("DaemonSet", json!({ "emptyDir": {} })));
 }

@@ -193,6 +193,7 @@ const BYSTANDERS: &str = r#"mkdir -p bin net.d run lib/cni/networks/podman lib/c
     touch bin/portmap; echo '{"plugins":[{"type":"bridge"}]}' > net.d/87-podman.conflist
     echo '{"networkName":"weave-2"}' > lib/cni/results/weave-2-c-eth0
     ip link add podman0 up type bridge; ip address add 10.88.0.1/16 dev podman0; ipset create weaver hash:ip
+    ip route add 10.244.200.0/24 via 10.88.0.3; ip route add 10.244.201.0/24 dev podman0
     for tool in iptables-nft iptables-legacy; do
         $tool -N WEAVER; $tool -A FORWARD ! -i weave -j WEAVER
         $tool -t nat -N CNI-DN-0
@@ -238,6 +239,7 @@ fn only_the_old_networks_leftovers_are_removed() {
         assert_ne!(inventory(host), before);
         let remove = format!(
             "{} remove-cni --cni {cni} --network {network} --range {OLD_RANGE} \
+             --node-subnet 10.244.0.0/24,10.244.1.0/24 \
              --plugins bin --networks net.d --lib-dir lib --run-dir run",
             program.display()
         );
