@@ -41,6 +41,17 @@ metadata:
     app.kubernetes.io/name: meshwork
     app.kubernetes.io/version: "0.1.0"
 ---
+# The addresses that StatefulSet pods keep, written by the nodes.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: meshwork-addresses
+  namespace: kube-system
+  annotations: { helm.sh/resource-policy: keep }
+  labels:
+    app.kubernetes.io/name: meshwork
+    app.kubernetes.io/version: "0.1.0"
+---
 # Environment variables for meshd (see `meshd --help`). Apply changes with `kubectl rollout restart ds/meshwork`.
 apiVersion: v1
 kind: ConfigMap
@@ -66,9 +77,12 @@ rules:
 - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 # Attach an event to a pod that lost its address.
 - { apiGroups: [""], resources: [pods], verbs: [get] }
+# Read the annotations of this node's pods, and release the kept addresses of StatefulSets.
+- { apiGroups: [""], resources: [pods], verbs: [list, watch] }
+- { apiGroups: [apps], resources: [statefulsets], verbs: [get] }
 # Identify the cluster by this namespace's UID.
 - { apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get] }
-# Serve cluster DNS.
+# Serve cluster DNS, and read the annotations of Namespaces.
 - { apiGroups: [""], resources: [namespaces, services], verbs: [list, watch] }
 - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
 # Read ServiceExports and update their status.
@@ -119,7 +133,7 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshwork-policy }
 subjects: [{ kind: ServiceAccount, name: meshwork-policy, namespace: kube-system }]
 ---
-# Access to the mesh secret and the IPAM ring entry. There is no `create`, which would allow creating node bootstrap tokens.
+# Access to the mesh secret, the IPAM ring entry and kept addresses. There is no `create`, which would allow creating node bootstrap tokens.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -131,6 +145,7 @@ metadata:
 rules:
 - { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -185,6 +200,7 @@ spec:
         env: &cluster
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESH_CLUSTER_CACHE_DIR, value: /var/lib/meshwork/namespace-cache }
         # On some distributions, root does not own the CNI plugin directory.
         securityContext: &files { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
         volumeMounts:
@@ -252,8 +268,10 @@ spec:
         - { name: run, mountPath: /run/meshwork }
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
+        - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
       volumes:
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
+      - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
       - { name: plugins, hostPath: { path: "/opt/cni/bin", type: DirectoryOrCreate } }
       - { name: networks, hostPath: { path: "/etc/cni/net.d", type: DirectoryOrCreate } }

@@ -27,6 +27,8 @@ pub(crate) struct Attachment {
     pub(crate) netns: Option<PathBuf>,
     /// The pod's namespace and name, under Kubernetes.
     pub(crate) pod: PodIdentity,
+    /// The pod's UID, which only the kubelet's runtimes pass.
+    pub(crate) uid: Option<String>,
     /// Requested IP addresses.
     pub(crate) requested: Vec<IpAddr>,
     /// Requested MAC address.
@@ -37,6 +39,7 @@ pub(crate) struct Attachment {
 #[derive(Debug, Default)]
 struct Arguments {
     pod: PodIdentity,
+    uid: Option<String>,
     requested: Vec<IpAddr>,
     mac: Option<String>,
 }
@@ -53,8 +56,8 @@ pub(crate) fn attachment(lookup: Lookup<'_>) -> Result<Attachment, CniError> {
     let interface = required(lookup, "CNI_IFNAME")?;
     check_interface(&interface)?;
     let netns = optional(lookup, "CNI_NETNS")?.map(PathBuf::from);
-    let Arguments { pod, requested, mac } = arguments(&optional(lookup, "CNI_ARGS")?.unwrap_or_default())?;
-    Ok(Attachment { container, interface, netns, pod, requested, mac })
+    let Arguments { pod, uid, requested, mac } = arguments(&optional(lookup, "CNI_ARGS")?.unwrap_or_default())?;
+    Ok(Attachment { container, interface, netns, pod, uid, requested, mac })
 }
 
 /// Like [`attachment`], but ignores `CNI_ARGS`, which DEL does not need.
@@ -108,7 +111,8 @@ fn arguments(text: &str) -> Result<Arguments, CniError> {
         match key {
             "K8S_POD_NAMESPACE" => value.clone_into(&mut arguments.pod.namespace),
             "K8S_POD_NAME" => value.clone_into(&mut arguments.pod.name),
-            "K8S_POD_INFRA_CONTAINER_ID" | "K8S_POD_UID" => {}
+            "K8S_POD_UID" => arguments.uid = Some(value.to_owned()).filter(|uid| !uid.is_empty()),
+            "K8S_POD_INFRA_CONTAINER_ID" => {}
             "IP" => arguments.requested = addresses(value)?,
             "MAC" => arguments.mac = Some(value.to_owned()),
             "IgnoreUnknown" => ignore_unknown = matches!(value, "1" | "t" | "true" | "True" | "TRUE"),

@@ -4,7 +4,7 @@ use crate::config::Config;
 use crate::environment::{self, Lookup};
 use crate::error::CniError;
 use crate::result::CniResult;
-use crate::{maintenance, pod_options};
+use crate::{annotations, maintenance, pod_options};
 
 /// Parses an invocation without executing it. Errors are formatted as the plugin prints them.
 pub fn read(lookup: Lookup<'_>, input: &[u8]) -> Result<(), String> {
@@ -22,6 +22,9 @@ fn parse(lookup: Lookup<'_>, input: &[u8]) -> Result<(), CniError> {
     let read = (previous.expected(name), previous.addresses(name));
     let round_trip = round_trip(&previous);
     assert_eq!((round_trip.expected(name), round_trip.addresses(name)), read, "a result reads as it was written");
+    if let Some(given) = &config.runtime.pod_annotations {
+        annotations::validate(&attachment.pod.name, given)?;
+    }
     let routes = pod_options::routes(&config)?;
     pod_options::reject_mac(&config, &attachment)?;
     pod_options::address(&config, &attachment)?;

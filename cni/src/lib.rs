@@ -3,6 +3,7 @@
 //! Each operation runs in one synchronous, statically linked process, which calls `meshd` and creates the link through
 //! `meshwork-attach`. Implements CNI 0.3.1 to 1.1.0 as a standalone, chained, delegated or IPAM plugin.
 
+mod annotations;
 mod compat;
 mod config;
 mod environment;

@@ -12,7 +12,7 @@ use crate::config::{Config, LATEST, Mode, VERSIONS, named_version};
 use crate::environment::{self, Attachment, Lookup};
 use crate::error::{CniError, Code};
 use crate::result::{CniResult, versions};
-use crate::{maintenance, pod_options};
+use crate::{annotations, maintenance, pod_options};
 
 /// Size limit of the configuration, including `prevResult`.
 const MAX_INPUT: u64 = 1 << 20;
@@ -62,7 +62,7 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
     pod_options::reject_mac(config, &attachment)?;
     // Validate all input before creating anything.
     let previous = CniResult::previous(config)?.unwrap_or_default();
-    let request = AttachRequest {
+    let mut request = AttachRequest {
         address: pod_options::address(config, &attachment)?,
         claim: config.arguments.claims(),
         pool: pod_options::pool(config)?,
@@ -75,15 +75,17 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
         network: Some(config.name.clone()),
         masquerade: config.masquerade(),
     };
-    let floating = pod_options::floating(config)?;
+    let mut floating = pod_options::floating(config)?;
+    let applied = annotations::apply(&client(config), config, attachment.uid.as_deref(), &mut request, &mut floating)?;
     if config.mode == Mode::Addresses {
         if !floating.is_empty() {
             let details = "floating addresses need a link that Meshwork creates; do not use mesh-cni as an IPAM plugin";
             return Err(CniError::new(Code::UnsupportedField, "unsupported field floating", details));
         }
-        return add_address(&request, config);
+        return add_address(&request, config).map_err(|error| applied.explain(error));
     }
-    let attachment = meshwork_attach::attach_with_floating(&client(config), &request, &floating)?;
+    let attachment = meshwork_attach::attach_with_floating(&client(config), &request, &floating)
+        .map_err(|error| applied.explain(error.into()))?;
     for remark in &attachment.remarks {
         eprintln!("mesh-cni: {remark}");
     }

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde::Deserialize;
+use meshwork_api::annotations::Annotations;
+use serde::{Deserialize, Deserializer};
 
 use crate::config::{Config, Route};
 use crate::environment::Attachment;
@@ -47,6 +48,14 @@ pub(crate) struct RuntimeConfig {
     mac: Option<String>,
     #[serde(default)]
     pool: Option<String>,
+    /// `None` if the runtime does not pass them.
+    #[serde(default, rename = "io.kubernetes.cri.pod-annotations", deserialize_with = "null_as_empty")]
+    pub(crate) pod_annotations: Option<Annotations>,
+}
+
+/// Go writes an empty map as `null`.
+fn null_as_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Annotations>, D::Error> {
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
 /// The CNI conventions specify a list, but users often write an object.
@@ -194,6 +203,7 @@ mod tests {
             interface: "eth0".to_owned(),
             netns: None,
             pod: Default::default(),
+            uid: None,
             requested: vec![],
             mac: None,
         }

@@ -4,6 +4,7 @@
 //! and the error format; [`client`] is a small blocking client. A test generates `docs/reference/openapi.json` from the
 //! types and their doc comments.
 
+pub mod annotations;
 pub mod check;
 pub mod client;
 mod compat;

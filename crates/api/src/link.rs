@@ -4,6 +4,9 @@ use std::fmt;
 
 use crate::model::Lease;
 
+/// The interface of a pod's default network. Multus gives additional networks other names.
+pub const DEFAULT_INTERFACE: &str = "eth0";
+
 /// Locally administered, unicast (IEEE 802c): the host end.
 const HOST_KIND: u64 = 0x2;
 

@@ -7,6 +7,7 @@ mod multicast;
 mod paths;
 mod pools;
 mod reports;
+mod reservations;
 mod subnet_routes;
 mod tcp_fallback;
 
@@ -24,6 +25,7 @@ pub use paths::{
 };
 pub use pools::{Pool, PoolRemoval, PoolRequest, PoolSource, PoolState, Pools};
 pub use reports::{PathsReport, RemovalReport, StatusReport};
+pub use reservations::Reservations;
 use serde::{Deserialize, Serialize};
 pub use subnet_routes::{AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};
 pub use tcp_fallback::{TcpConnection, TcpFallback};

@@ -12,8 +12,8 @@ use meshwork_sys::netns::NetNs;
 
 use crate::error::{AttachError, KernelContext};
 use crate::link::{self, Pair};
-use crate::pod::PodEnd;
-use crate::sandbox;
+use crate::pod::{PodEnd, default_route};
+use crate::{sandbox, source_routing};
 
 /// A request to attach a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub(crate) fn attach_with_hook(
     before_step(Step::Lease)?;
     let lease = client.lease_with_floating(lease_request(request, false), floating)?;
     let mut pending = PendingAttachment { client, netns, lease, created: false };
-    pending.make(request, before_step).map_err(|cause| pending.roll_back(cause))
+    pending.make(request, floating, before_step).map_err(|cause| pending.roll_back(cause))
 }
 
 /// Builds the daemon's lease request.
@@ -146,7 +146,12 @@ struct PendingAttachment<'a> {
 }
 
 impl PendingAttachment<'_> {
-    fn make(&mut self, request: &AttachRequest, before_step: StepHook<'_>) -> Result<Attachment, AttachError> {
+    fn make(
+        &mut self,
+        request: &AttachRequest,
+        floating: &[IpAddr],
+        before_step: StepHook<'_>,
+    ) -> Result<Attachment, AttachError> {
         let macs = check_lease(&self.lease, request)?;
         let mut host = Netlink::connect().context("open netlink")?;
         let mut pod = Netlink::connect_in(&self.netns).context("open netlink in the pod")?;
@@ -163,6 +168,12 @@ impl PendingAttachment<'_> {
         let mut routes = end.destinations(self.client, &addresses)?;
         remarks.extend(add_requested_routes(&mut routes, &request.routes, &addresses));
         end.add_routes(&routes)?;
+        let lacks_default_route = addresses.iter().any(|address| !routes.contains(&default_route(*address)));
+        end.route_by_source(request.network.is_some() && lacks_default_route)?;
+        // A network that is attached later cannot know these addresses.
+        for address in floating.iter().filter(|_| request.network.is_some()) {
+            source_routing::add_address(end.netlink, end.lease, end.link.index, *address)?;
+        }
         before_step(Step::Neighbours)?;
         end.add_neighbours(&addresses, macs.host)?;
         let pod_mac = end.link.mac.map_or(macs.pod, Mac);

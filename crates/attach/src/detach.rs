@@ -9,6 +9,7 @@ use meshwork_sys::netns::NetNs;
 
 use crate::error::AttachError;
 use crate::link::{is_ours, is_pair};
+use crate::{sandbox, source_routing};
 
 /// A request to detach a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub struct DetachRequest {
     pub sandbox: String,
     /// Name of the link inside the pod; `None` selects all links of the sandbox.
     pub interface: Option<String>,
-    /// Path of the pod's network namespace, if known. Used only if the request to the daemon fails.
+    /// Path of the pod's network namespace, if known. Used to remove routing rules, and the link if the daemon is down.
     pub netns: Option<PathBuf>,
 }
 
@@ -27,7 +28,10 @@ pub struct DetachRequest {
 /// The request to the daemon failed and must be retried. The link is still removed if the namespace is known.
 pub fn detach(client: &Client, request: &DetachRequest) -> Result<(), AttachError> {
     let name = LeaseName { sandbox: request.sandbox.clone(), interface: request.interface.clone() };
-    let Err(error) = client.post::<_, Done>("/v1/pods/release", &name) else { return Ok(()) };
+    let Err(error) = client.post::<_, Done>("/v1/pods/release", &name) else {
+        remove_rules(request);
+        return Ok(());
+    };
     let cause = AttachError::Client(error);
     match remove_link(request) {
         Ok(()) => Err(cause),
@@ -53,6 +57,13 @@ pub fn collect_garbage(client: &Client, network: &str, keeps: impl Fn(&str, &str
         left.extend(released.err().map(|error| format!("{} of {} ({error})", lease.interface, name.sandbox)));
     }
     if left.is_empty() { Ok(()) } else { Err(AttachError::Garbage(left)) }
+}
+
+/// Errors are ignored: the namespace may be gone, and a rule for a deleted link has no effect.
+fn remove_rules(request: &DetachRequest) {
+    if let Some(netns) = request.netns.as_ref().and_then(|path| sandbox::open_pod(path).ok()) {
+        let _ = Netlink::connect_in(&netns).and_then(|mut pod| source_routing::remove_stale(&mut pod));
+    }
 }
 
 /// Removes the named link from the pod, if Meshwork created it.

@@ -160,6 +160,7 @@ impl Daemon {
                 "api": 1, "state": "ready", "reason": "", "range": ["10.32.0.0/12", "fd4d:6573:6877::/48"],
                 "owned": 1, "allocated": 0, "peers": [], "leases": [],
             }),
+            "/v1/pools" => json!({ "api": 1, "pools": [] }),
             "/v1/status" => status(&self.status.lock().unwrap()),
             other => panic!("unexpected request {other}"),
         }

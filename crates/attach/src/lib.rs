@@ -14,7 +14,9 @@ mod detach;
 mod error;
 mod link;
 mod pod;
+mod pools;
 mod sandbox;
+mod source_routing;
 
 pub use address::{LeasedAddress, check_address, lease_address};
 pub use attachment::{AttachRequest, Attachment, attach, attach_with_floating};
@@ -22,6 +24,7 @@ pub use check::{Expected, check};
 pub use detach::{DetachRequest, collect_garbage, detach};
 pub use error::AttachError;
 pub use meshwork_api::link::Mac;
+pub use pools::pool_of;
 pub use sandbox::{SANDBOX_PREFIX, sandbox_of};
 
 #[cfg(test)]

@@ -15,9 +15,13 @@ use meshwork_sys::sysctl;
 
 use crate::attachment::gateway;
 use crate::error::{AttachError, KernelContext};
+use crate::{pool_of, source_routing};
 
 /// The protocol number that marks Meshwork's routes.
-const PROTOCOL: u8 = 83;
+pub(crate) const PROTOCOL: u8 = 83;
+
+/// Above the default metric of both families.
+const FIRST_BACKUP_METRIC: u32 = 2048;
 
 /// The pod end during configuration.
 pub(crate) struct PodEnd<'a> {
@@ -64,13 +68,23 @@ impl PodEnd<'_> {
         Ok(())
     }
 
-    /// The prefixes to route: the default route or, if another link has it, the overlay and the node's DNS server.
+    /// The prefixes to route: the default route or, if another link has it, the overlay and the node's DNS server. If that
+    /// link is in the mesh too, a link in a pool gets only that pool.
     pub(crate) fn destinations(&mut self, client: &Client, addresses: &[IpAddr]) -> Result<Vec<IpNet>, AttachError> {
         let present = self.netlink.routes(RouteFilter::default()).context("list the pod's routes")?;
         let foreign = |default: &IpNet| {
             let same = |route: &&Route| route.destination == *default && route.kind == RouteKind::Unicast;
             present.iter().filter(same).any(|route| route.output != Some(self.link.index))
         };
+        let is_other_mesh_default = |route: &Route| {
+            route.destination.prefix_len() == 0 && route.protocol == PROTOCOL && route.output != Some(self.link.index)
+        };
+        if let Some(address) = addresses.iter().find(|address| address.is_ipv4())
+            && present.iter().any(|route| route.destination.addr().is_ipv4() && is_other_mesh_default(route))
+            && let Some((_, prefix)) = pool_of(client, *address)?
+        {
+            return Ok(vec![prefix]);
+        }
         let mut destinations = Vec::new();
         for address in addresses {
             let default = default_route(*address);
@@ -91,6 +105,7 @@ impl PodEnd<'_> {
 
     /// Adds routes to the gateways and through them.
     pub(crate) fn add_routes(&mut self, destinations: &[IpNet]) -> Result<(), AttachError> {
+        let present = self.netlink.routes(RouteFilter { protocol: Some(PROTOCOL) }).context("list the pod's routes")?;
         for destination in destinations {
             let gateway = gateway(self.lease, destination.addr());
             let route =
@@ -100,10 +115,26 @@ impl PodEnd<'_> {
                 let on_link = Route { scope: Scope::Link, metric: self.link.index, ..route(IpNet::from(gateway)) };
                 self.netlink.replace_route(&on_link).context("add the pod's route to its gateway")?;
             }
-            let behind = Route { gateway: Some(gateway), ..route(*destination) };
+            // Another link's route to the same destination must not be replaced.
+            let is_taken = present.iter().any(|other| {
+                other.destination == *destination && other.metric == 0 && other.output != Some(self.link.index)
+            });
+            let metric = if is_taken { FIRST_BACKUP_METRIC.saturating_add(self.link.index) } else { 0 };
+            let behind = Route { gateway: Some(gateway), metric, ..route(*destination) };
             self.netlink.replace_route(&behind).context("add the pod's route to the mesh")?;
         }
         Ok(())
+    }
+
+    /// Adds [source routing](source_routing) for all of the pod's mesh links if it has several, or else if `always` is set.
+    pub(crate) fn route_by_source(&mut self, always: bool) -> Result<(), AttachError> {
+        let mut links = source_routing::routed_links(self.netlink)?;
+        links.retain(|link| *link != self.link.index);
+        if links.is_empty() && !always {
+            return Ok(());
+        }
+        links.push(self.link.index);
+        links.into_iter().try_for_each(|link| source_routing::add(self.netlink, self.lease, link))
     }
 
     /// Adds static neighbour entries for the gateways.
@@ -119,7 +150,7 @@ impl PodEnd<'_> {
 }
 
 /// The default route of the family of `address`.
-fn default_route(address: IpAddr) -> IpNet {
+pub(crate) fn default_route(address: IpAddr) -> IpNet {
     match address {
         IpAddr::V4(_) => Ipv4Net::default().into(),
         IpAddr::V6(_) => Ipv6Net::default().into(),

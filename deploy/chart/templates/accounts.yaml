@@ -18,9 +18,12 @@ rules:
 - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 # Attach an event to a pod that lost its address.
 - { apiGroups: [""], resources: [pods], verbs: [get] }
+# Read the annotations of this node's pods, and release the kept addresses of StatefulSets.
+- { apiGroups: [""], resources: [pods], verbs: [list, watch] }
+- { apiGroups: [apps], resources: [statefulsets], verbs: [get] }
 # Identify the cluster by this namespace's UID.
 - { apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get] }
-# Serve cluster DNS.
+# Serve cluster DNS, and read the annotations of Namespaces.
 - { apiGroups: [""], resources: [namespaces, services], verbs: [list, watch] }
 - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
 # Read ServiceExports and update their status.
@@ -47,7 +50,7 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshwork }
 subjects: [{ kind: ServiceAccount, name: meshwork, namespace: {{ .Release.Namespace }} }]
 ---
-# Access to the mesh secret and the IPAM ring entry. There is no `create`, which would allow creating node bootstrap tokens.
+# Access to the mesh secret, the IPAM ring entry and kept addresses. There is no `create`, which would allow creating node bootstrap tokens.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -57,6 +60,7 @@ metadata:
 rules:
 - { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

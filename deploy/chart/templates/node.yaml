@@ -32,6 +32,7 @@ spec:
         {{- end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESH_CLUSTER_CACHE_DIR, value: /var/lib/meshwork/namespace-cache }
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
@@ -145,8 +146,10 @@ spec:
         - { name: run, mountPath: /run/meshwork }
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
+        - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
       volumes:
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
+      - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
       - { name: plugins, hostPath: { path: {{ (.Values.cni).binDir | default "/opt/cni/bin" | quote }}, type: DirectoryOrCreate } }
       - { name: networks, hostPath: { path: {{ (.Values.cni).confDir | default "/etc/cni/net.d" | quote }}, type: DirectoryOrCreate } }

@@ -20,6 +20,15 @@ metadata:
   annotations: { helm.sh/resource-policy: keep }
   labels: {{- include "labels" . | nindent 4 }}
 ---
+# The addresses that StatefulSet pods keep, written by the nodes.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: meshwork-addresses
+  namespace: {{ .Release.Namespace }}
+  annotations: { helm.sh/resource-policy: keep }
+  labels: {{- include "labels" . | nindent 4 }}
+---
 # Environment variables for meshd (see `meshd --help`). Apply changes with `kubectl rollout restart ds/meshwork`.
 apiVersion: v1
 kind: ConfigMap

@@ -8,6 +8,7 @@
 //! | `NAME` | a static record from `meshctl dns add` |
 //! | `POD.NAMESPACE` | a named pod |
 //! | `POD` | a pod in `default` or without a namespace |
+//! | `INTERFACE.POD.NAMESPACE` | an additional interface of a pod that has a namespace and an `eth0` |
 //! | `NODE.node` | a node |
 //! | `nearest.NAME` | the records of `NAME`, nearest node first |
 
@@ -36,6 +37,9 @@ const SERVER: &[u8] = b"\x02ns";
 
 /// Pods in this namespace also resolve by their bare name.
 const DEFAULT_NAMESPACE: &str = "default";
+
+/// A pod's name leads only to this interface if it has one, because the others may be in isolated pools.
+const DEFAULT_INTERFACE: &str = "eth0";
 
 /// The data that one member contributes to the zone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -361,11 +365,19 @@ fn records(contribution: &MemberRecords) -> impl Iterator<Item = (WireName, Name
         })
     };
     let node = addressed(format!("{}.{NODES}", contribution.nickname), &contribution.addresses);
-    let pods = contribution.pods.iter().filter(|(_, pod)| !pod.name.is_empty()).flat_map(move |(_, pod)| {
+    let defaults = contribution.pods.iter().filter(|(key, _)| key.interface == DEFAULT_INTERFACE);
+    let with_default: BTreeSet<&str> = defaults.map(|(key, _)| key.sandbox.as_str()).collect();
+    let pods = contribution.pods.iter().filter(|(_, pod)| !pod.name.is_empty()).flat_map(move |(key, pod)| {
         let namespace = if pod.namespace.is_empty() { DEFAULT_NAMESPACE } else { &pod.namespace };
         // This subdomain is reserved for nodes.
         if namespace == NODES {
             return Vec::new();
+        }
+        if key.interface != DEFAULT_INTERFACE
+            && !pod.namespace.is_empty()
+            && with_default.contains(key.sandbox.as_str())
+        {
+            return addressed(format!("{}.{}.{namespace}", key.interface, pod.name), &pod.addresses).collect();
         }
         let short = (namespace == DEFAULT_NAMESPACE).then(|| pod.name.clone());
         let names = short.into_iter().chain([format!("{}.{namespace}", pod.name)]);

@@ -98,7 +98,7 @@ pub(crate) struct ElectArgs {
     pub(crate) state_dir: PathBuf,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct FollowArgs {
     #[command(flatten)]
     pub(crate) place: NodeArgs,
@@ -113,6 +113,10 @@ pub(crate) struct FollowArgs {
     /// Create ServiceImports and EndpointSlices for exported Services (requires the Multi-Cluster Services API)
     #[arg(long, env = "MESH_CLUSTER_IMPORTS", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) imports: bool,
+
+    /// Cache Namespace annotations here, so that pods can start after a reboot during an API server outage
+    #[arg(long, env = "MESH_CLUSTER_CACHE_DIR", value_name = "DIRECTORY")]
+    pub(crate) cache_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -8,10 +8,12 @@
 //! - [`pod_network`]: agrees on the pod ranges and IP families
 //! - [`elect`]: bootstraps the IPAM ring
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
+//! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
 //! - [`services`]: exports and imports Services
 //! - [`leave`]: hands over address blocks before a node is deleted
 //! - [`uninstall`]: removes the installed files
 
+mod annotations;
 mod cni;
 mod elect;
 mod error;
@@ -63,9 +65,7 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
         match flags.command {
             Command::Prepare(args) => prepare::prepare(&connect(server()?).await?, &args).await,
             Command::Elect(args) => elect::answer(connect(server()?).await?.client, &args).await,
-            Command::Follow(args) => {
-                reconcile::run(connect(server()?).await?.client, Monitor::new(&server()?), args).await
-            }
+            Command::Follow(args) => reconcile::run(connect(server()?).await?, Monitor::new(&server()?), args).await,
             Command::Leave(args) => leave::leave(connect(server()?).await?.client, &args).await,
             Command::Uninstall(args) => uninstall::uninstall(&args).await,
         }

@@ -41,7 +41,9 @@ pub(crate) fn conflicting_config(runtime: &CniDirectories) -> Option<String> {
 fn list(socket: &Path, has: impl Fn(&str) -> bool) -> Value {
     let chained = CHAINED.into_iter().filter(|(plugin, _)| has(plugin));
     let chained = chained.map(|(plugin, given)| json!({ "type": plugin, "capabilities": { given: true } }));
-    let plugins: Vec<Value> = [json!({ "type": PLUGIN, "socket": socket })].into_iter().chain(chained).collect();
+    let capabilities = json!({ meshwork_api::annotations::CAPABILITY: true });
+    let main = json!({ "type": PLUGIN, "socket": socket, "capabilities": capabilities });
+    let plugins: Vec<Value> = [main].into_iter().chain(chained).collect();
     json!({ "name": "meshwork", "plugins": plugins })
 }
 

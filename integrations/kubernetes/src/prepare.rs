@@ -108,6 +108,9 @@ impl Joined {
 
 pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Result<(), ClusterError> {
     put(&args.settings, settings(connection, args).await?.as_bytes(), PUBLIC)?;
+    // From now on the plugin waits for annotations instead of assuming that there are none.
+    let path = meshwork_api::annotations::directory(&args.settings);
+    fs::create_dir_all(&path).map_err(|source| ClusterError::File { path, source })?;
     let plugin = fs::read(&args.plugin).map_err(|source| ClusterError::File { path: args.plugin.clone(), source })?;
     put(&args.runtime.plugins.join(network::PLUGIN), &plugin, PROGRAM)?;
     tracing::info!(node = %args.place.node, "wrote the meshd settings and installed the CNI plugin");

@@ -55,7 +55,7 @@ pub(super) fn choose_ipv4(view: &View<'_>, request: &LeaseRequest) -> Option<Ipv
     if let Some(address) = request.wished {
         return (free.is_free(address.into()) || claims_orphan(view, request, address.into())).then_some(address);
     }
-    let next = || free.next(requested_pool(view, request).ok()?.map(span)).map(Ipv4Addr::from);
+    let next = || view.space.next4(requested_pool(view, request).ok()?.map(span)).map(Ipv4Addr::from);
     retained(view, request, Lease::ipv4).or_else(next)
 }
 

@@ -28,6 +28,8 @@ pub(crate) struct AddressSpace {
     own6: OwnPrefixes,
     prefixes6: Arc<Prefixes6>,
     pools: Pools,
+    /// Free addresses that only a request for them gets.
+    reservations: BTreeSet<Ipv4Addr>,
     families: PodFamilies,
     free4: FreeList,
     free6: FreeList,
@@ -52,6 +54,7 @@ impl AddressSpace {
             own6: OwnPrefixes::new(config.range6, me, leased),
             prefixes6: Arc::default(),
             pools: Pools::default(),
+            reservations: BTreeSet::new(),
             families: PodFamilies::Dual,
             free4: FreeList::default(),
             free6: FreeList::default(),
@@ -61,6 +64,24 @@ impl AddressSpace {
             contested: IntervalSet::default(),
             quarantined: BTreeSet::new(),
         }
+    }
+
+    pub(crate) fn reserve(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        if self.reservations != addresses {
+            tracing::info!(addresses = addresses.len(), "address reservations changed");
+            self.reservations = addresses;
+        }
+    }
+
+    /// The next unreserved IPv4 address, from the pool with this span or from outside all pools.
+    pub(crate) fn next4(&self, pool: Option<(u32, u32)>) -> Option<u32> {
+        let next = self.free4.next(pool)?;
+        if !self.reservations.contains(&next.into()) {
+            return Some(next);
+        }
+        let mut unreserved = self.free4.clone();
+        self.reservations.iter().for_each(|address| unreserved.take((*address).into()));
+        unreserved.next(pool)
     }
 
     pub(crate) fn set_families(&mut self, families: PodFamilies) {

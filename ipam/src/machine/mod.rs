@@ -189,6 +189,11 @@ impl Ipam {
         self.peers.voter_table_mut().mark_saved();
     }
 
+    /// Replaces the addresses that are leased only to requests that name them. They stay free, so any node can claim them.
+    pub fn reserve(&mut self, addresses: BTreeSet<std::net::Ipv4Addr>) {
+        self.space.reserve(addresses);
+    }
+
     /// Removes peers that a majority has been unable to reach for this long, and for at least [`crate::DEAD_AFTER`].
     /// Call it at startup.
     pub fn remove_dead_after(&mut self, timeout: Duration) {

@@ -1,10 +1,10 @@
-//! Routes that check leases and reclaim orphaned ones.
+//! Routes that check leases, reclaim orphaned ones and reserve addresses.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use meshwork_api::check::{Check, OrphanedLease, Reclaim, Reclaimed};
-use meshwork_api::model::API_VERSION;
+use meshwork_api::model::{API_VERSION, Done, Reservations};
 
 use super::Services;
 use super::errors::{ApiError, Body, Reply};
@@ -32,6 +32,11 @@ pub(super) async fn reclaim(State(services): State<Services>, Body(request): Bod
         reason: reason.to_string(),
     });
     Ok(Json(Reclaimed { dry_run, leases: leases.collect() }))
+}
+
+pub(super) async fn reserve(State(services): State<Services>, Body(request): Body<Reservations>) -> Reply<Done> {
+    let queued = services.allocator.reserve(request.addresses);
+    queued.map(|()| Json(Done {})).map_err(|error| ApiError::of_lease(&error, error.to_string()))
 }
 
 fn kernel_error(error: &meshwork_sys::Error) -> ApiError {

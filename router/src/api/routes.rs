@@ -83,6 +83,7 @@ fn router(context: Context) -> Router {
         .route("/v1/ipam", get(ipam))
         .route("/v1/ipam/trust", post(trust))
         .route("/v1/ipam/check", get(leases::check))
+        .route("/v1/ipam/reservations", post(leases::reserve))
         .route("/v1/ipam/reclaim", post(leases::reclaim))
         .route("/v1/pools", get(super::pools::list).post(super::pools::create))
         .route("/v1/pools/remove", post(super::pools::remove))

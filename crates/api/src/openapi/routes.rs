@@ -63,6 +63,9 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/ipam", "Show the ring, witnesses and leases").returns::<model::Ipam>();
     api.get("/v1/ipam/check", "List IPAM inconsistencies").returns::<check::Check>();
     api.post("/v1/ipam/trust", "Accept the local IPAM state without witnesses").returns::<model::Done>();
+    api.post("/v1/ipam/reservations", "Lease these addresses only on request (used by mesh-cluster)")
+        .body::<model::Reservations>()
+        .returns::<model::Done>();
     api.post("/v1/ipam/reclaim", "Free orphaned leases").body::<check::Reclaim>().returns::<check::Reclaimed>();
     api.get("/v1/pools", "List address pools").returns::<model::Pools>();
     api.post("/v1/pools", "Create a pool; idempotent").body::<model::PoolRequest>().returns::<model::Pool>();

@@ -28,7 +28,7 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    cni_fault: watch::Receiver<Option<String>>,
+    faults: [watch::Receiver<Option<String>>; 2],
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
     let (mut outdated, mut has_reported) = (None, false);
@@ -42,7 +42,7 @@ pub(super) async fn report(
             health.faults.push(OUTDATED_SETTINGS.to_owned());
             health.blocks_rollout = true;
         }
-        health.faults.extend(cni_fault.borrow().clone());
+        health.faults.extend(faults.iter().filter_map(|fault| fault.borrow().clone()));
         health.faults.extend(conflicting_config(&cni));
         let has_faults = health.blocks_rollout || !health.faults.is_empty();
         let written = match (has_faults, has_reported) {

@@ -23,7 +23,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use meshwork_api::client::{Client as Daemon, ClientError};
 use meshwork_api::model::{ConnectionState, Lease, Leases, PeerState, Peers, Removal, Removed, Status, Target};
-use meshwork_kubernetes::{Demand, Monitor, ObjectKey, Watch, WatchEvent};
+use meshwork_kubernetes::{Connection, Demand, Monitor, ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
@@ -32,6 +32,7 @@ use tokio::time::timeout;
 
 use self::nodes::{Nodes, RemovalSchedule};
 use self::report::Reporter;
+use crate::annotations;
 use crate::cni::Plugins;
 use crate::error::ClusterError;
 use crate::flags::FollowArgs;
@@ -85,7 +86,23 @@ impl NodeCache {
     }
 }
 
-pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> Result<(), ClusterError> {
+pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowArgs) -> Result<(), ClusterError> {
+    let (fault, latest_fault) = watch::channel(None);
+    let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
+    tokio::select! {
+        result = follow(connection.client.clone(), monitor.clone(), args.clone(), latest_fault) => result,
+        () = annotations::run(&connection, &monitor, &args, daemon, fault) => {
+            Err(std::io::Error::other("the annotation watches stopped").into())
+        }
+    }
+}
+
+async fn follow(
+    client: Client,
+    monitor: Monitor,
+    args: FollowArgs,
+    annotation_fault: watch::Receiver<Option<String>>,
+) -> Result<(), ClusterError> {
     let (known, nodes) = (NodeCache::default(), Api::<Node>::all(client.clone()));
     let (listener, demand) = (known.clone(), Demand::default());
     let watch = Watch::new(nodes.clone()).fields(&["metadata.uid", "status.addresses"]).heartbeat().monitored(&monitor);
@@ -99,7 +116,7 @@ pub(crate) async fn run(client: Client, monitor: Monitor, args: FollowArgs) -> R
             args.place.clone(),
             args.runtime.clone(),
             args.socket.clone(),
-            latest_cni_fault,
+            [latest_cni_fault, annotation_fault],
         ),
     );
     let (mut terminated, mut reporter) =

@@ -9,19 +9,19 @@ use tokio::task::spawn_blocking;
 /// Interval between leader checks. Listing thousands of peers is expensive.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct DaemonClient {
+pub(crate) struct DaemonClient {
     daemon: Daemon,
     is_leader: bool,
     last_poll: Option<Instant>,
 }
 
 impl DaemonClient {
-    pub(super) const fn new(daemon: Daemon) -> Self {
+    pub(crate) const fn new(daemon: Daemon) -> Self {
         Self { daemon, is_leader: false, last_poll: None }
     }
 
     /// Whether this node is its cluster's leader.
-    pub(super) async fn is_leader(&mut self) -> Result<bool, ClientError> {
+    pub(crate) async fn is_leader(&mut self) -> Result<bool, ClientError> {
         if self.last_poll.is_none_or(|last_poll| last_poll.elapsed() >= POLL_INTERVAL) {
             self.is_leader = has_lowest_id(&self.call(|daemon| daemon.get::<Peers>("/v1/peers")).await?.peers);
             self.last_poll = Some(Instant::now());
@@ -29,7 +29,7 @@ impl DaemonClient {
         Ok(self.is_leader)
     }
 
-    pub(super) async fn call<A: Send + 'static>(
+    pub(crate) async fn call<A: Send + 'static>(
         &self,
         request: impl FnOnce(&Daemon) -> Result<A, ClientError> + Send + 'static,
     ) -> Result<A, ClientError> {

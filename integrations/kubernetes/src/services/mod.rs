@@ -34,6 +34,7 @@ use meshwork_kubernetes::{Definitions, Demand, ENDPOINT_SLICE_FIELDS, Monitor, W
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
+pub(crate) use self::daemon_client::DaemonClient;
 use self::exports::Exports;
 use self::publisher::ExportPublisher;
 use self::slices::SERVICE_NAME;

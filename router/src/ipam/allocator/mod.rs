@@ -182,6 +182,11 @@ impl Allocator {
         answer.await.unwrap_or_else(|_| Err(gone()))
     }
 
+    /// Replaces the addresses that are leased only on request.
+    pub(crate) fn reserve(&self, addresses: BTreeSet<std::net::Ipv4Addr>) -> Result<(), LeaseError> {
+        self.request(Request::Reserve(addresses))
+    }
+
     /// Releases one or all interfaces of a sandbox and returns their leases.
     ///
     /// # Errors

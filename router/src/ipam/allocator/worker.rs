@@ -43,6 +43,7 @@ pub(super) enum Request {
     Write { update: Update, reply: WriteReply },
     Handover(Handover),
     Pools { table: PoolTable, catalog: Option<Vec<u8>>, reply: WriteReply },
+    Reserve(BTreeSet<std::net::Ipv4Addr>),
 }
 
 /// The caller that waits for a token.
@@ -217,6 +218,7 @@ impl Worker {
                 // The caller may be gone.
                 let _ = reply.send(saved.map_err(StoreError::from));
             }
+            Request::Reserve(addresses) => self.ipam.reserve(addresses),
             // Handled in `run`.
             Request::Handover(_) => {}
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),

@@ -38,7 +38,13 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         "routes": [{ "dst": "0.0.0.0/0", "gw": "169.254.1.1" }],
         "dns": { "nameservers": ["10.32.0.53"] },
     });
+    let annotations = json!({
+        "meshwork/pool": "db", "meshwork/ips-by-ordinal": "10.32.0.8, 10.32.0.9", "meshwork/keep-ip": "false",
+        "meshwork/floating-ips": "[\"10.32.0.7\"]",
+    });
+    let runtime = json!({ "io.kubernetes.cri.pod-annotations": annotations });
     vec![
+        seed("K8S_POD_NAME=db-1", json!({ "cniVersion": "1.1.0", "name": "mesh", "runtimeConfig": runtime })),
         seed("", json!({ "cniVersion": "1.1.0", "name": "mesh", "type": "mesh-cni", "prevResult": previous })),
         seed(
             "IgnoreUnknown=1;K8S_POD_NAMESPACE=n;K8S_POD_NAME=p;IP=10.32.0.9;MAC=",

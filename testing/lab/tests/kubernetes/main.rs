@@ -9,9 +9,13 @@ mod groups;
 #[path = "../fixtures/server.rs"]
 mod server;
 #[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../fixtures/support.rs"]
+mod support;
+#[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/tools.rs"]
 mod tools;
 
+mod annotations;
 mod credentials;
 mod exported_services;
 mod installed;

@@ -2,6 +2,7 @@
 
 mod programs;
 mod runtime;
+mod second_network;
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -18,6 +18,8 @@ const WITH_PRIVATE_CACHE: &str = r#"mount --bind "$1" /var/lib && shift && exec 
 pub(crate) struct Runtime<'a> {
     host: &'a Host,
     folder: PathBuf,
+    /// `CNI_ARGS`
+    pub(crate) arguments: String,
 }
 
 /// The outcome of a `cnitool` call.
@@ -33,7 +35,7 @@ impl<'a> Runtime<'a> {
         for part in ["memory", "networks"] {
             fs::create_dir_all(folder.join(part)).unwrap();
         }
-        Self { host, folder }
+        Self { host, folder, arguments: String::new() }
     }
 
     /// Writes a network configuration list.
@@ -66,7 +68,7 @@ impl<'a> Runtime<'a> {
         command.args(["--mount", "sh", "-c", WITH_PRIVATE_CACHE, "sh"]).arg(memory);
         command.arg(programs::folder().join("cnitool")).args([operation, network]).arg(netns);
         command.env("NETCONFPATH", self.folder.join("networks")).env("CNI_PATH", plugins());
-        command.env("CNI_IFNAME", interface).env("CAP_ARGS", capabilities.to_string());
+        command.env("CNI_IFNAME", interface).env("CAP_ARGS", capabilities.to_string()).env("CNI_ARGS", &self.arguments);
         Outcome::of(&command.output().unwrap())
     }
 }

@@ -1,12 +1,14 @@
 //! Meshwork on a real Kubernetes cluster, installed as the README says. Each of the three nodes has its own kubelet,
 //! container runtime and kube-proxy. `make test-k8s` and `make test-long` run these tests.
 
+mod annotations;
 mod cluster;
 mod conformance;
 mod delivery;
 mod diagnostics;
 mod images;
 mod kubeadm;
+mod multus;
 mod node;
 mod policies;
 mod resilience;

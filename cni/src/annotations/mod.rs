@@ -1,0 +1,145 @@
+//! Applies the annotations of a Kubernetes Pod and its Namespace to an attachment.
+//!
+//! They configure the default network only, except that a Namespace's allowed pools restrict every interface. If they are
+//! invalid or unknown, ADD fails, and the kubelet publishes the error as an event on the Pod.
+
+mod files;
+mod parse;
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use meshwork_api::annotations::{Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, KeptAddress, NAMESPACES, PODS};
+use meshwork_api::client::Client;
+use meshwork_api::link::DEFAULT_INTERFACE;
+use meshwork_attach::{AttachRequest, pool_of};
+
+use self::files::Files;
+use self::parse::{ALLOWED_POOLS, AddressChoice, FLOATING_IPS, NamespaceSettings, POOL, PodSettings, invalid};
+use crate::config::Config;
+use crate::error::CniError;
+
+/// The annotations that changed a request, to explain a refusal.
+#[derive(Debug, Default)]
+pub(crate) struct Applied(Vec<String>);
+
+impl Applied {
+    /// Adds the annotations to an error, since the daemon knows only their values.
+    pub(crate) fn explain(&self, mut error: CniError) -> CniError {
+        if !self.0.is_empty() {
+            error.details = format!("{}; requested by {}", error.details, self.0.join(" and "));
+        }
+        error
+    }
+}
+
+/// Updates a request and its floating addresses. `uid` is set if the kubelet runs the pod; for other sandboxes, annotations
+/// that are not known are not awaited.
+pub(crate) fn apply(
+    client: &Client,
+    config: &Config,
+    uid: Option<&str>,
+    request: &mut AttachRequest,
+    floating: &mut Vec<IpAddr>,
+) -> Result<Applied, CniError> {
+    let source = Source { files: Files::open(&config.socket), uid };
+    let namespace = NamespaceSettings::parse(&request.pod.namespace, &source.namespace(&request.pod.namespace)?)?;
+    let mut applied = Vec::new();
+    if request.interface == DEFAULT_INTERFACE {
+        let annotations = config.runtime.pod_annotations.clone().map_or_else(|| source.pod(), Ok)?;
+        let pod = PodSettings::parse(&request.pod.name, &annotations)?;
+        let of_namespace = namespace.pool.clone().map(|pool| (pool, format!("Namespace {}", request.pod.namespace)));
+        if let Some((pool, object)) = pod.pool.map(|pool| (pool, "the Pod".to_owned())).or(of_namespace) {
+            request.pool = Some(pool);
+            applied.push(format!("the annotation {POOL} on {object}"));
+        }
+        if let Some((address, origin)) = source.address(pod.address, request)? {
+            if let Some(other) = request.address.replace(address.into()).filter(|other| *other != address) {
+                return Err(invalid(format!(
+                    "{origin} requests {address}, but the network requests {other}; remove one"
+                )));
+            }
+            request.claim = true;
+            applied.push(origin);
+        }
+        if !pod.floating.is_empty() {
+            floating.extend(pod.floating.into_iter().map(IpAddr::V4));
+            applied.push(format!("the annotation {FLOATING_IPS}"));
+        }
+    }
+    // The scheduler chooses the node, so an address must be obtainable from any node's blocks.
+    request.claim |= uid.is_some() && request.address.is_some();
+    check_pool(client, &namespace, request)?;
+    Ok(Applied(applied))
+}
+
+/// Parses annotations as those of a Pod and of a Namespace, for fuzzing.
+pub(crate) fn validate(name: &str, annotations: &Annotations) -> Result<(), CniError> {
+    NamespaceSettings::parse(name, annotations).map(drop).and(PodSettings::parse(name, annotations).map(drop))
+}
+
+/// Enforces the Namespace's allowed pools. The daemon keeps floating addresses in the pod's pool.
+fn check_pool(client: &Client, namespace: &NamespaceSettings, request: &AttachRequest) -> Result<(), CniError> {
+    if namespace.allowed_pools.is_none() {
+        return Ok(());
+    }
+    let pool = match (&request.pool, request.address) {
+        // A claimed address selects its pool without naming it.
+        (None, Some(address)) => pool_of(client, address)?.map(|(name, _)| name),
+        (pool, _) => pool.clone(),
+    };
+    if namespace.allows(pool.as_deref()) {
+        return Ok(());
+    }
+    let refused = pool.map_or_else(|| "an address outside all pools".to_owned(), |pool| format!("pool {pool:.64}"));
+    Err(invalid(format!(
+        "{ALLOWED_POOLS} on Namespace {} does not allow {refused} on {}; use a pool that it lists or the Namespace's own",
+        request.pod.namespace, request.interface
+    )))
+}
+
+/// The sidecar's view of the cluster.
+struct Source<'a> {
+    files: Option<Files>,
+    uid: Option<&'a str>,
+}
+
+impl Source<'_> {
+    fn namespace(&self, name: &str) -> Result<Annotations, CniError> {
+        match (&self.files, self.uid) {
+            (Some(files), Some(_)) => files.wait_for(NAMESPACES, name, &format!("Namespace {name}")),
+            (Some(files), None) => Ok(files.read(NAMESPACES, name)?.unwrap_or_default()),
+            (None, _) => Ok(Annotations::new()),
+        }
+    }
+
+    fn pod(&self) -> Result<Annotations, CniError> {
+        let known = self.files.as_ref().zip(self.uid);
+        known.map_or_else(|| Ok(Annotations::new()), |(files, uid)| files.wait_for(PODS, uid, "this Pod"))
+    }
+
+    /// The address to request, and a description of what requests it.
+    fn address(&self, choice: AddressChoice, request: &AttachRequest) -> Result<Option<(Ipv4Addr, String)>, CniError> {
+        match choice {
+            AddressChoice::Any => Ok(None),
+            AddressChoice::Fixed(address, key) => Ok(Some((address, format!("the annotation {key}")))),
+            AddressChoice::Kept => {
+                let key = format!("{}.{}", request.pod.namespace, request.pod.name);
+                let origin = format!("{KEEP_IP} (for a new address, remove {key} from the ConfigMap {KEPT_ADDRESSES})");
+                Ok(self.kept()?.map(|address| (address, origin)))
+            }
+        }
+    }
+
+    fn kept(&self) -> Result<Option<Ipv4Addr>, CniError> {
+        let refuse = |cause: &str| Err(invalid(format!("{KEEP_IP} on the Pod: {cause}; use {} instead", parse::IP)));
+        let Some((files, uid)) = self.files.as_ref().zip(self.uid) else {
+            return refuse("it needs the kubelet and mesh-cluster on this node");
+        };
+        match files.wait_for(KEPT, uid, &format!("this Pod or the ConfigMap {KEPT_ADDRESSES}"))? {
+            KeptAddress::Unassigned => Ok(None),
+            KeptAddress::Stored(address) => Ok(Some(address)),
+            KeptAddress::NotInStatefulSet => refuse("the Pod does not belong to a StatefulSet"),
+            _ => refuse(&format!("the ConfigMap {KEPT_ADDRESSES} is full")),
+        }
+    }
+}

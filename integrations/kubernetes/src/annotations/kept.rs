@@ -1,0 +1,176 @@
+//! Lets StatefulSet pods keep their first address.
+//!
+//! A pod's node stores the address in the [`Ledger`] by compare-and-swap, every node keeps it from other pods, and the
+//! leader removes it when the replica is gone. None of these tasks returns, or sends a request while the ledger is unused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use kube::api::PostParams;
+use meshwork_api::annotations::KEPT_ADDRESSES;
+use meshwork_api::client::Client as Daemon;
+use meshwork_api::model::{Done, Reservations};
+use meshwork_kubernetes::ObjectKey;
+use tokio::time::{sleep, timeout};
+
+use super::ledger::{Entry, Ledger};
+use super::{LocalPod, RETRY_INTERVAL, Shared};
+use crate::error::has_code;
+use crate::services::DaemonClient;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Each conflict means that another node's update succeeded, so retries need no delay.
+const MAX_CONFLICTS: usize = 8;
+
+/// The daemon forgets reservations when it restarts.
+const RESERVE_INTERVAL: Duration = Duration::from_secs(1);
+
+const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause between the leader's requests for StatefulSets.
+const REQUEST_SPACING: Duration = Duration::from_millis(200);
+
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Server(#[from] Box<kube::Error>),
+    #[error("the API server did not answer")]
+    Timeout,
+}
+
+async fn request<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
+    Ok(timeout(REQUEST_TIMEOUT, request).await.map_err(|_| RequestError::Timeout)?.map_err(Box::new)?)
+}
+
+/// Applies a change to the current ledger and returns the result.
+async fn update(config_maps: &Api<ConfigMap>, change: impl Fn(&mut Ledger)) -> Result<Ledger, RequestError> {
+    let mut conflicts = 0;
+    loop {
+        let mut object = request(config_maps.get(KEPT_ADDRESSES)).await?;
+        let before = Ledger::new(object.data.take().unwrap_or_default());
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before {
+            return Ok(after);
+        }
+        object.data = Some(after.clone().into_data());
+        match request(config_maps.replace(KEPT_ADDRESSES, &PostParams::default(), &object)).await {
+            Err(RequestError::Server(error)) if has_code(&error, 409) && conflicts < MAX_CONFLICTS => conflicts += 1,
+            result => return result.map(|_| after),
+        }
+    }
+}
+
+/// Looks up and stores the addresses of this node's pods. It reads the ledger from the server, because a stale watch would
+/// give a moved pod a new address.
+pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
+    // An address is stored once per pod, so that a running pod does not undo its release.
+    let mut recorded: Vec<LocalPod> = Vec::new();
+    let mut is_failing = false;
+    loop {
+        if is_failing {
+            sleep(RETRY_INTERVAL).await;
+        } else {
+            shared.kept_changed.notified().await;
+        }
+        let mut pods: BTreeMap<ObjectKey, LocalPod> = shared.state.borrow().pods.clone();
+        pods.retain(|_, pod| pod.keeps_address);
+        if pods.is_empty() {
+            is_failing = false;
+            continue;
+        }
+        let record = |ledger: &mut Ledger| {
+            for (key, pod) in pods.iter().filter(|(_, pod)| !recorded.contains(pod)) {
+                if let (Some(owner), Some(address)) = (&pod.owner, pod.address) {
+                    ledger.record(key, owner, address);
+                }
+            }
+        };
+        let updated = update(config_maps, record).await;
+        let was_failing = std::mem::replace(&mut is_failing, updated.is_err());
+        match updated {
+            Ok(ledger) => {
+                publish(shared, &ledger, &pods);
+                recorded = pods.into_values().collect();
+            }
+            Err(_) if was_failing => {}
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot use the ConfigMap {KEPT_ADDRESSES}, so pods that keep their address wait; if it is missing, apply the manifest again"
+            ),
+        }
+    }
+}
+
+fn publish(shared: &Shared, ledger: &Ledger, pods: &BTreeMap<ObjectKey, LocalPod>) {
+    let state = &mut *shared.state.borrow_mut();
+    for (key, pod) in pods {
+        // It may have been deleted during the request.
+        if state.pods.get(key).is_some_and(|current| current.uid == pod.uid) {
+            let kept = ledger.lookup(key, pod.owner.as_deref());
+            state.kept_files.put(&pod.uid, serde_json::json!(kept).to_string().into_bytes());
+        }
+    }
+    shared.files_changed.notify_one();
+}
+
+/// Tells the daemon not to give kept addresses to other pods.
+pub(super) async fn reserve(shared: &Shared, daemon: Daemon) {
+    let daemon = DaemonClient::new(daemon);
+    // An earlier process may have left some.
+    let mut daemon_has_some = true;
+    loop {
+        let addresses: Option<BTreeSet<_>> =
+            shared.state.borrow().ledger.as_ref().map(|ledger| ledger.entries().map(|entry| entry.address).collect());
+        if let Some(addresses) = addresses.filter(|addresses| daemon_has_some || !addresses.is_empty()) {
+            let (has_some, body) = (!addresses.is_empty(), Reservations { addresses });
+            let sent = daemon.call(move |daemon| daemon.post::<_, Done>("/v1/ipam/reservations", &body)).await;
+            daemon_has_some = has_some || sent.is_err();
+            if let Err(error) = sent {
+                tracing::debug!(%error, "failed to reserve kept addresses; retrying");
+            }
+        }
+        sleep(RESERVE_INTERVAL).await;
+    }
+}
+
+/// On the leader, removes the entries of StatefulSets that were deleted or scaled down.
+pub(super) async fn release(shared: &Shared, config_maps: &Api<ConfigMap>, daemon: Daemon) {
+    let mut daemon = DaemonClient::new(daemon);
+    loop {
+        sleep(RELEASE_INTERVAL).await;
+        let mut by_set: BTreeMap<(String, String), Vec<Entry>> = BTreeMap::new();
+        for entry in shared.state.borrow().ledger.iter().flat_map(Ledger::entries) {
+            by_set.entry((entry.namespace.clone(), entry.stateful_set.clone())).or_default().push(entry);
+        }
+        if by_set.is_empty() || !daemon.is_leader().await.unwrap_or(false) {
+            continue;
+        }
+        for ((namespace, name), entries) in by_set {
+            if let Err(error) = release_unwanted(config_maps, &namespace, &name, entries).await {
+                tracing::warn!(%error, namespace, name, "cannot check the kept addresses of a StatefulSet; retrying");
+            }
+            sleep(REQUEST_SPACING).await;
+        }
+    }
+}
+
+async fn release_unwanted(
+    config_maps: &Api<ConfigMap>,
+    namespace: &str,
+    name: &str,
+    mut entries: Vec<Entry>,
+) -> Result<(), RequestError> {
+    let sets = Api::<StatefulSet>::namespaced(config_maps.clone().into_client(), namespace);
+    let set = request(sets.get_opt(name)).await?;
+    entries.retain(|entry| !set.as_ref().is_some_and(|set| entry.is_wanted_by(set)));
+    if !entries.is_empty() {
+        update(config_maps, |ledger| ledger.remove(&entries)).await?;
+        tracing::info!(namespace, name, addresses = entries.len(), "released kept addresses of a StatefulSet");
+    }
+    Ok(())
+}

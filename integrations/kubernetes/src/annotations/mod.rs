@@ -1,0 +1,210 @@
+//! Passes the annotations of Namespaces and of this node's Pods to the CNI plugin, which interprets them.
+//!
+//! The [files](meshwork_api::annotations) outlive this process, so pods start while it or the API server is down.
+//!
+//! - [`directory`]: writes the files
+//! - [`kept`]: stores the addresses that StatefulSet pods keep, in a [`ledger`]
+
+mod directory;
+mod kept;
+mod ledger;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
+use kube::Api;
+use meshwork_api::annotations::{self, Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, NAMESPACES, PODS, PREFIX};
+use meshwork_api::client::Client as Daemon;
+use meshwork_kubernetes::{Churn, Connection, DiskCache, Mirror, Monitor, ObjectKey, Watch, WatchEvent};
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use self::directory::Directory;
+use self::ledger::Ledger;
+use crate::flags::FollowArgs;
+
+const POD_FIELDS: &[&str] = &[
+    "metadata.uid",
+    "metadata.annotations",
+    "metadata.deletionTimestamp",
+    "metadata.ownerReferences",
+    "spec.hostNetwork",
+    "status.podIPs",
+];
+
+/// On a mirror Pod, the UID under which the kubelet runs the static pod.
+const MIRROR: &str = "kubernetes.io/config.mirror";
+
+/// Also the time for which a write may fail before it is reported. The two pods of a rollout can collide.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A Pod of this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct LocalPod {
+    uid: String,
+    keeps_address: bool,
+    /// The UID of its StatefulSet.
+    owner: Option<String>,
+    /// Its IPv4 address, unless it is terminating.
+    address: Option<Ipv4Addr>,
+}
+
+/// The watched objects and their files.
+struct State {
+    pods: BTreeMap<ObjectKey, LocalPod>,
+    /// `None` before the first list.
+    ledger: Option<Ledger>,
+    namespace_files: Directory,
+    pod_files: Directory,
+    kept_files: Directory,
+}
+
+/// What the tasks of this module share. They all run in one future.
+struct Shared {
+    state: RefCell<State>,
+    files_changed: Notify,
+    /// Signals a change to the ledger or to a Pod that keeps its address.
+    kept_changed: Notify,
+}
+
+/// Never returns. `fault` receives the reason why the files cannot be written.
+pub(crate) async fn run(
+    connection: &Connection,
+    monitor: &Monitor,
+    args: &FollowArgs,
+    daemon: Daemon,
+    fault: watch::Sender<Option<String>>,
+) {
+    let (client, root) = (&connection.client, annotations::directory(&args.socket));
+    let [namespace_files, pod_files, kept_files] = [NAMESPACES, PODS, KEPT].map(|kind| Directory::new(root.join(kind)));
+    let state = RefCell::new(State { pods: BTreeMap::new(), ledger: None, namespace_files, pod_files, kept_files });
+    let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new() };
+
+    let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
+    let all = Watch::new(Api::<Namespace>::all(client.clone())).fields(&["metadata.annotations"]);
+    namespaces.add(all, Churn::Low, |event| shared.on_namespace(event));
+    let pods = Watch::new(Api::<Pod>::all(client.clone())).fields(POD_FIELDS).monitored(monitor);
+    let pods = pods.field_selector(&format!("spec.nodeName={}", args.place.node));
+    let config_maps = Api::<ConfigMap>::namespaced(client.clone(), &args.place.namespace);
+    let ledger = Watch::new(config_maps.clone()).fields(&["data"]).object(KEPT_ADDRESSES).monitored(monitor);
+    tokio::select! {
+        () = namespaces.run() => {}
+        () = pods.run(|event: WatchEvent<Value>| shared.on_pod(event)) => {}
+        () = ledger.run(|event: WatchEvent<Value>| shared.on_ledger(event)) => {}
+        () = write_files(&shared, fault) => {}
+        () = kept::assign(&shared, &config_maps) => {}
+        () = kept::reserve(&shared, daemon.clone()) => {}
+        () = kept::release(&shared, &config_maps, daemon) => {}
+    }
+}
+
+async fn write_files(shared: &Shared, fault: watch::Sender<Option<String>>) {
+    let flush = || {
+        let State { namespace_files, pod_files, kept_files, .. } = &mut *shared.state.borrow_mut();
+        [namespace_files, pod_files, kept_files].map(Directory::flush).into_iter().find_map(Result::err)
+    };
+    loop {
+        let mut error = flush();
+        if error.is_some() {
+            sleep(RETRY_INTERVAL).await;
+            error = flush();
+        }
+        let message = error.map(|error| {
+            format!("cannot pass annotations to the CNI plugin: {error}; make the directory writable or free space")
+        });
+        if fault.send_replace(message.clone()) != message
+            && let Some(message) = &message
+        {
+            tracing::error!("{message}");
+        }
+        let wait = if message.is_some() { RETRY_INTERVAL } else { Duration::MAX };
+        let _ = timeout(wait, shared.files_changed.notified()).await;
+    }
+}
+
+impl Shared {
+    fn on_namespace(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
+        let files = &mut self.state.borrow_mut().namespace_files;
+        match event {
+            WatchEvent::Put(namespace) => files.put(&ObjectKey::of_json(&namespace).name, file_of(&namespace)),
+            WatchEvent::Gone(key) => files.remove(&key.name),
+            WatchEvent::Listed => files.remove_unknown(),
+        }
+        self.files_changed.notify_one();
+        ControlFlow::Continue(())
+    }
+
+    fn on_pod(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
+        let State { pods, pod_files, kept_files, .. } = &mut *self.state.borrow_mut();
+        let (before, now) = match event {
+            WatchEvent::Put(object) => {
+                let Some(pod) = LocalPod::read(&object) else { return ControlFlow::Continue(()) };
+                pod_files.put(&pod.uid, file_of(&object));
+                (pods.insert(ObjectKey::of_json(&object), pod.clone()), Some(pod))
+            }
+            WatchEvent::Gone(key) => (pods.remove(&key), None),
+            WatchEvent::Listed => {
+                pod_files.remove_unknown();
+                kept_files.remove_stale(|uid| pods.values().any(|pod| pod.uid == uid));
+                (None, None)
+            }
+        };
+        if before != now && [&before, &now].into_iter().flatten().any(|pod| pod.keeps_address) {
+            self.kept_changed.notify_one();
+        }
+        if let Some(gone) = before.filter(|before| now.is_none_or(|now| now.uid != before.uid)) {
+            pod_files.remove(&gone.uid);
+            kept_files.remove(&gone.uid);
+        }
+        self.files_changed.notify_one();
+        ControlFlow::Continue(())
+    }
+
+    fn on_ledger(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
+        let ledger = &mut self.state.borrow_mut().ledger;
+        match event {
+            WatchEvent::Put(object) => *ledger = Some(Ledger::new(strings(&object["data"]))),
+            WatchEvent::Gone(_) => *ledger = Some(Ledger::default()),
+            WatchEvent::Listed => _ = ledger.get_or_insert_default(),
+        }
+        self.kept_changed.notify_one();
+        ControlFlow::Continue(())
+    }
+}
+
+impl LocalPod {
+    fn read(pod: &Value) -> Option<Self> {
+        let metadata = &pod["metadata"];
+        // Anyone can write the annotation. A hash is a safe file name, and never equals the UUID of another Pod.
+        let is_hash = |text: &&str| (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let uid = metadata["annotations"][MIRROR].as_str().filter(is_hash).or(metadata["uid"].as_str())?;
+        let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
+        let owner = owners.find(|owner| owner["kind"] == "StatefulSet" && owner["apiVersion"] == "apps/v1");
+        let mut addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let address = addresses.find_map(|item| item["ip"].as_str()?.parse().ok());
+        let is_marked = metadata["annotations"][KEEP_IP].as_str().and_then(annotations::parse_bool) == Some(true);
+        Some(Self {
+            uid: uid.to_owned(),
+            keeps_address: is_marked && pod["spec"]["hostNetwork"] != true,
+            owner: owner.and_then(|owner| owner["uid"].as_str()).map(str::to_owned),
+            address: address.filter(|_| metadata["deletionTimestamp"].is_null()),
+        })
+    }
+}
+
+/// Most files are empty, and then take no page of memory.
+fn file_of(object: &Value) -> Vec<u8> {
+    let mut ours: Annotations = strings(&object["metadata"]["annotations"]);
+    ours.retain(|key, _| key.starts_with(PREFIX));
+    if ours.is_empty() { Vec::new() } else { serde_json::json!(ours).to_string().into_bytes() }
+}
+
+fn strings(map: &Value) -> BTreeMap<String, String> {
+    let entries = map.as_object().into_iter().flatten();
+    entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+}
