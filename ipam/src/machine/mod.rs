@@ -190,7 +190,7 @@ impl Ipam {
     }
 
     /// Replaces the addresses that are leased only to requests that name them. They stay free, so any node can claim them.
-    pub fn reserve(&mut self, addresses: BTreeSet<std::net::Ipv4Addr>) {
+    pub fn reserve(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         self.space.reserve(addresses);
     }
 
@@ -224,6 +224,11 @@ impl Ipam {
     pub fn withhold(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         self.space.withhold(addresses);
         self.rebuild();
+    }
+
+    /// The prefixes of all pools.
+    pub fn pool_prefixes(&self) -> impl Iterator<Item = Ipv4Net> {
+        self.space.pools().iter().map(|(_, prefix)| prefix)
     }
 
     /// The withheld addresses that this node owns and that nothing else uses.

@@ -12,12 +12,13 @@ mod tests;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use ipnet::Ipv4Net;
 use meshwork_ipam::{
     Effect, Input, Ipam, Lease, LeaseError, LeaseRequest, Leases, LeaveError, Ownership, Prefixes6, RemovalError,
     Status,
@@ -94,12 +95,24 @@ impl View {
     }
 }
 
+/// The allocator's answer to [`Allocator::withhold`]. A change is announced like one of the [`View`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Withheld {
+    /// The number of the latest request.
+    pub(crate) request: u64,
+    /// Its addresses that this node owns and has not leased.
+    pub(crate) unused: BTreeSet<Ipv4Addr>,
+    /// The prefixes of all pools.
+    pub(crate) pools: Vec<Ipv4Net>,
+}
+
 /// A handle to the thread.
 #[derive(Clone)]
 pub struct Allocator {
     requests: SyncSender<Request>,
     view: Arc<ArcSwap<View>>,
     local_pools: Arc<ArcSwap<LocalPools>>,
+    withheld: Arc<ArcSwap<Withheld>>,
     store: Store,
 }
 
@@ -130,8 +143,9 @@ impl Allocator {
         let pools = LeasePools::new(state.lease_pools().map_err(std::io::Error::other)?, ipam.leases_by_name());
         let local_pools = Arc::new(ArcSwap::from_pointee(pools.snapshot(ipam.leases_by_name())));
         let worker = Worker::new(ipam, state, liveness, events, Arc::clone(&view), (pools, Arc::clone(&local_pools)));
+        let withheld = worker.shared_withheld();
         std::thread::Builder::new().name("allocator".into()).spawn(move || worker.run(&receiver))?;
-        Ok(Self { requests, view, local_pools, store })
+        Ok(Self { requests, view, local_pools, withheld, store })
     }
 
     /// The current snapshot.
@@ -171,6 +185,15 @@ impl Allocator {
         self.requests.try_send(Request::SmallBlockPeers(peers)).is_ok()
     }
 
+    /// Replaces the addresses that must not be leased. Returns false if the queue is full.
+    pub(crate) fn withhold(&self, number: u64, addresses: BTreeSet<Ipv4Addr>) -> bool {
+        self.requests.try_send(Request::Withhold(number, addresses)).is_ok()
+    }
+
+    pub(crate) fn withheld(&self) -> Arc<Withheld> {
+        self.withheld.load_full()
+    }
+
     /// Leases an address, waiting up to the timeout for free space or a ring.
     ///
     /// # Errors
@@ -183,7 +206,7 @@ impl Allocator {
     }
 
     /// Replaces the addresses that are leased only on request.
-    pub(crate) fn reserve(&self, addresses: BTreeSet<std::net::Ipv4Addr>) -> Result<(), LeaseError> {
+    pub(crate) fn reserve(&self, addresses: BTreeSet<Ipv4Addr>) -> Result<(), LeaseError> {
         self.request(Request::Reserve(addresses))
     }
 

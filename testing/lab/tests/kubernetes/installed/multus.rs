@@ -41,8 +41,11 @@ pub(super) fn is_supported(cluster: &Cluster<'_>, lab: &Lab) {
     };
     wait_for_both();
     wait_for_answer(cluster, "server", &peer, "peer");
-    wait_for_answer(cluster, "client", "server.default.mesh.local", "server");
-    wait_for_answer(cluster, "peer", "net1.server.default.mesh.local", "server");
+    for (name, address) in [("server", server.as_str()), ("net1.server", REQUESTED)] {
+        let resolve =
+            || cluster.try_exec("peer", &["dig", "+short", "@169.254.67.53", &format!("{name}.default.mesh.local")]);
+        wait_for(cluster, name, || resolve().is_ok_and(|answer| answer.trim() == address));
+    }
     assert_eq!(ask(cluster, "client", REQUESTED), None, "the pool is isolated");
     host_port_and_bandwidth_work(cluster, lab, "server");
     wait_for_warning(cluster, "twin", &[REQUESTED, "default/server"]);
