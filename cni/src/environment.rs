@@ -29,6 +29,8 @@ pub(crate) struct Attachment {
     pub(crate) pod: PodIdentity,
     /// The pod's UID, which only the kubelet's runtimes pass.
     pub(crate) uid: Option<String>,
+    /// Whether the runtime names the pod's infrastructure container, as those of the kubelet do even without the UID.
+    pub(crate) has_infra_container: bool,
     /// Requested IP addresses.
     pub(crate) requested: Vec<IpAddr>,
     /// Requested MAC address.
@@ -40,6 +42,7 @@ pub(crate) struct Attachment {
 struct Arguments {
     pod: PodIdentity,
     uid: Option<String>,
+    has_infra_container: bool,
     requested: Vec<IpAddr>,
     mac: Option<String>,
 }
@@ -56,8 +59,9 @@ pub(crate) fn attachment(lookup: Lookup<'_>) -> Result<Attachment, CniError> {
     let interface = required(lookup, "CNI_IFNAME")?;
     check_interface(&interface)?;
     let netns = optional(lookup, "CNI_NETNS")?.map(PathBuf::from);
-    let Arguments { pod, uid, requested, mac } = arguments(&optional(lookup, "CNI_ARGS")?.unwrap_or_default())?;
-    Ok(Attachment { container, interface, netns, pod, uid, requested, mac })
+    let Arguments { pod, uid, has_infra_container, requested, mac } =
+        arguments(&optional(lookup, "CNI_ARGS")?.unwrap_or_default())?;
+    Ok(Attachment { container, interface, netns, pod, uid, has_infra_container, requested, mac })
 }
 
 /// Like [`attachment`], but ignores `CNI_ARGS`, which DEL does not need.
@@ -112,7 +116,7 @@ fn arguments(text: &str) -> Result<Arguments, CniError> {
             "K8S_POD_NAMESPACE" => value.clone_into(&mut arguments.pod.namespace),
             "K8S_POD_NAME" => value.clone_into(&mut arguments.pod.name),
             "K8S_POD_UID" => arguments.uid = Some(value.to_owned()).filter(|uid| !uid.is_empty()),
-            "K8S_POD_INFRA_CONTAINER_ID" => {}
+            "K8S_POD_INFRA_CONTAINER_ID" => arguments.has_infra_container = true,
             "IP" => arguments.requested = addresses(value)?,
             "MAC" => arguments.mac = Some(value.to_owned()),
             "IgnoreUnknown" => ignore_unknown = matches!(value, "1" | "t" | "true" | "True" | "TRUE"),

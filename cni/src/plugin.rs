@@ -76,7 +76,8 @@ fn add(attachment: Attachment, config: &Config) -> Result<String, CniError> {
         masquerade: config.masquerade(),
     };
     let mut floating = pod_options::floating(config)?;
-    let applied = annotations::apply(&client(config), config, attachment.uid.as_deref(), &mut request, &mut floating)?;
+    let sandbox = annotations::Sandbox::new(attachment.uid.as_deref(), attachment.has_infra_container);
+    let applied = annotations::apply(&client(config), config, sandbox, &mut request, &mut floating)?;
     if config.mode == Mode::Addresses {
         if !floating.is_empty() {
             let details = "floating addresses need a link that Meshwork creates; do not use mesh-cni as an IPAM plugin";

@@ -204,6 +204,7 @@ mod tests {
             netns: None,
             pod: Default::default(),
             uid: None,
+            has_infra_container: false,
             requested: vec![],
             mac: None,
         }

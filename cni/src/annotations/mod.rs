@@ -32,20 +32,40 @@ impl Applied {
     }
 }
 
-/// Updates a request and its floating addresses. `uid` is set if the kubelet runs the pod; for other sandboxes, annotations
-/// that are not known are not awaited.
+/// How the runtime identifies a sandbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sandbox<'a> {
+    /// A pod of the kubelet, with its UID.
+    PodWithUid(&'a str),
+    /// A pod of the kubelet, with only its namespace and name. cri-dockerd passes no more.
+    PodWithName,
+    /// Not a pod of the kubelet, so annotations that are not known are not awaited.
+    Other,
+}
+
+impl<'a> Sandbox<'a> {
+    pub(crate) fn new(uid: Option<&'a str>, has_infra_container: bool) -> Self {
+        match uid {
+            Some(uid) => Self::PodWithUid(uid),
+            None if has_infra_container => Self::PodWithName,
+            None => Self::Other,
+        }
+    }
+}
+
+/// Updates a request and its floating addresses.
 pub(crate) fn apply(
     client: &Client,
     config: &Config,
-    uid: Option<&str>,
+    sandbox: Sandbox<'_>,
     request: &mut AttachRequest,
     floating: &mut Vec<IpAddr>,
 ) -> Result<Applied, CniError> {
-    let source = Source { files: Files::open(&config.socket), uid };
+    let source = Source { files: Files::open(&config.socket), sandbox };
     let namespace = NamespaceSettings::parse(&request.pod.namespace, &source.namespace(&request.pod.namespace)?)?;
     let mut applied = Vec::new();
     if request.interface == DEFAULT_INTERFACE {
-        let annotations = config.runtime.pod_annotations.clone().map_or_else(|| source.pod(), Ok)?;
+        let annotations = config.runtime.pod_annotations.clone().map_or_else(|| source.pod(request), Ok)?;
         let pod = PodSettings::parse(&request.pod.name, &annotations)?;
         let of_namespace = namespace.pool.clone().map(|pool| (pool, format!("Namespace {}", request.pod.namespace)));
         if let Some((pool, object)) = pod.pool.map(|pool| (pool, "the Pod".to_owned())).or(of_namespace) {
@@ -67,7 +87,7 @@ pub(crate) fn apply(
         }
     }
     // The scheduler chooses the node, so an address must be obtainable from any node's blocks.
-    request.claim |= uid.is_some() && request.address.is_some();
+    request.claim |= sandbox != Sandbox::Other && request.address.is_some();
     check_pool(client, &namespace, request)?;
     Ok(Applied(applied))
 }
@@ -100,21 +120,32 @@ fn check_pool(client: &Client, namespace: &NamespaceSettings, request: &AttachRe
 /// The sidecar's view of the cluster.
 struct Source<'a> {
     files: Option<Files>,
-    uid: Option<&'a str>,
+    sandbox: Sandbox<'a>,
 }
 
 impl Source<'_> {
     fn namespace(&self, name: &str) -> Result<Annotations, CniError> {
-        match (&self.files, self.uid) {
-            (Some(files), Some(_)) => files.wait_for(NAMESPACES, name, &format!("Namespace {name}")),
-            (Some(files), None) => Ok(files.read(NAMESPACES, name)?.unwrap_or_default()),
+        match (&self.files, self.sandbox) {
+            (Some(files), Sandbox::Other) => Ok(files.read(NAMESPACES, name)?.unwrap_or_default()),
+            (Some(files), _) => files.wait_for(NAMESPACES, name, &format!("Namespace {name}")),
             (None, _) => Ok(Annotations::new()),
         }
     }
 
-    fn pod(&self) -> Result<Annotations, CniError> {
-        let known = self.files.as_ref().zip(self.uid);
-        known.map_or_else(|| Ok(Annotations::new()), |(files, uid)| files.wait_for(PODS, uid, "this Pod"))
+    /// The files and the Pod's UID, if the kubelet runs the pod and the sidecar manages this host.
+    fn locate(&self, request: &AttachRequest) -> Result<Option<(&Files, String)>, CniError> {
+        let Some(files) = &self.files else { return Ok(None) };
+        let uid = match self.sandbox {
+            Sandbox::PodWithUid(uid) => uid.to_owned(),
+            Sandbox::PodWithName => files.wait_for_uid(&request.pod.namespace, &request.pod.name)?,
+            Sandbox::Other => return Ok(None),
+        };
+        Ok(Some((files, uid)))
+    }
+
+    fn pod(&self, request: &AttachRequest) -> Result<Annotations, CniError> {
+        let known = self.locate(request)?;
+        known.map_or_else(|| Ok(Annotations::new()), |(files, uid)| files.wait_for(PODS, &uid, "this Pod"))
     }
 
     /// The address to request, and a description of what requests it.
@@ -125,17 +156,17 @@ impl Source<'_> {
             AddressChoice::Kept => {
                 let key = format!("{}.{}", request.pod.namespace, request.pod.name);
                 let origin = format!("{KEEP_IP} (for a new address, remove {key} from the ConfigMap {KEPT_ADDRESSES})");
-                Ok(self.kept()?.map(|address| (address, origin)))
+                Ok(self.kept(request)?.map(|address| (address, origin)))
             }
         }
     }
 
-    fn kept(&self) -> Result<Option<Ipv4Addr>, CniError> {
+    fn kept(&self, request: &AttachRequest) -> Result<Option<Ipv4Addr>, CniError> {
         let refuse = |cause: &str| Err(invalid(format!("{KEEP_IP} on the Pod: {cause}; use {} instead", parse::IP)));
-        let Some((files, uid)) = self.files.as_ref().zip(self.uid) else {
+        let Some((files, uid)) = self.locate(request)? else {
             return refuse("it needs the kubelet and mesh-cluster on this node");
         };
-        match files.wait_for(KEPT, uid, &format!("this Pod or the ConfigMap {KEPT_ADDRESSES}"))? {
+        match files.wait_for(KEPT, &uid, &format!("this Pod or the ConfigMap {KEPT_ADDRESSES}"))? {
             KeptAddress::Unassigned => Ok(None),
             KeptAddress::Stored(address) => Ok(Some(address)),
             KeptAddress::NotInStatefulSet => refuse("the Pod does not belong to a StatefulSet"),

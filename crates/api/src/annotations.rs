@@ -25,6 +25,8 @@ pub const KEPT_ADDRESSES: &str = "meshwork-addresses";
 pub const NAMESPACES: &str = "namespaces";
 /// The subdirectory with the [`Annotations`] of this node's Pods, by the UID that the kubelet uses.
 pub const PODS: &str = "pods";
+/// The subdirectory with the JSON string `NAMESPACE/NAME` of each of those Pods, by UID, for runtimes that pass no UID.
+pub const POD_NAMES: &str = "pod-names";
 /// The subdirectory with a [`KeptAddress`] for each of those Pods that sets [`KEEP_IP`], by UID.
 pub const KEPT: &str = "kept";
 

@@ -14,6 +14,7 @@ mod file;
 mod node;
 mod peer;
 mod pools;
+mod reservations;
 mod secret;
 mod storage;
 

@@ -24,12 +24,16 @@ pub(crate) fn put(path: &Path, content: &[u8], mode: u32) -> Result<bool, Cluste
 
 /// Like [`put`], but writes even if the content is the same.
 pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), ClusterError> {
+    replace_through(&temporary_path(path), path, content, mode)
+}
+
+/// Like [`replace`], with the temporary file `new`.
+pub(crate) fn replace_through(new: &Path, path: &Path, content: &[u8], mode: u32) -> Result<(), ClusterError> {
     let fail = |source| ClusterError::File { path: path.to_owned(), source };
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).map_err(fail)?;
     }
-    let new = temporary_path(path);
-    write(&new, content, mode).and_then(|()| fs::rename(&new, path)).map_err(fail)
+    write(new, content, mode).and_then(|()| fs::rename(new, path)).map_err(fail)
 }
 
 /// Removes a file or directory if it exists.

@@ -9,7 +9,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 use tracing::warn;
 
-use crate::alloc::free_list::FreeList;
+use crate::alloc::free_list::{FreeList, Scope};
 use crate::alloc::lease::{Lease, PodFamilies};
 use crate::alloc::pools::Pools;
 use crate::alloc::prefix6::{OwnPrefixes, Prefixes6};
@@ -82,6 +82,14 @@ impl AddressSpace {
         let mut unreserved = self.free4.clone();
         self.reservations.iter().for_each(|address| unreserved.take((*address).into()));
         unreserved.next(pool)
+    }
+
+    /// Whether at least `count` IPv4 addresses outside pools are free and unreserved.
+    pub(crate) fn has_unreserved4(&self, count: u64) -> bool {
+        let Some(surplus) = self.free4.free().checked_sub(count) else { return false };
+        let is_counted = |number: &u32| self.free4.is_in(Scope::Common, *number) && self.free4.is_free(*number);
+        let reserved = self.reservations.iter().map(|address| u32::from(*address)).filter(is_counted);
+        self.reservations.len() as u64 <= surplus || reserved.count() as u64 <= surplus
     }
 
     pub(crate) fn set_families(&mut self, families: PodFamilies) {

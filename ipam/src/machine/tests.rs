@@ -1,4 +1,4 @@
-//! Tests of IPv6 prefix collisions, which cannot be produced through [`Input`].
+//! Tests of IPv6 prefix collisions and reservations, which cannot be produced through [`Input`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -107,4 +107,14 @@ fn a_prefix_change_survives_a_restart() {
     let fresh = node.lease("fresh").unwrap();
     assert!(next.contains(&fresh.ipv6().unwrap()), "{fresh:?}");
     insta::assert_snapshot!(node.ipam.status().reason, @"this node has free addresses; it uses the IPv6 prefix fd4d:6573:6877:58de:a38c:fbcf:57ca:0/112 because 00000000 has its default prefix");
+}
+
+#[test]
+fn reserved_addresses_do_not_count_as_free() {
+    let mut node = Node::new();
+    node.lease("pod").unwrap();
+    assert!(node.ipam.space.has_unreserved4(253) && !node.ipam.space.has_unreserved4(254));
+    // The network address and the leased one are not free, so they are not subtracted.
+    node.ipam.reserve((0..=250).map(|host| std::net::Ipv4Addr::new(10, 0, 0, host)).collect());
+    assert!(node.ipam.space.has_unreserved4(4) && !node.ipam.space.has_unreserved4(5));
 }

@@ -79,7 +79,7 @@ impl<'a> Diagnostics<'a> {
                 .to_owned();
         }
         let mismatch = range_mismatch_reason(view).filter(|_| is_join_blocked(view));
-        let is_exhausted = self.recovery.may_lease(view) && view.space.free4().free() == 0;
+        let is_exhausted = self.recovery.may_lease(view) && !view.space.has_unreserved4(1);
         let shortage = if is_exhausted { "no address is free, and " } else { "" };
         mismatch
             .or_else(|| Some(format!("{shortage}{}", self.recovery.reason(view)?)))
@@ -131,7 +131,7 @@ impl<'a> Diagnostics<'a> {
         if !view.ring.exists() && view.config.seeds_alone() {
             return (StatusState::Seeding, self.not_ready_reason(view));
         }
-        if !view.confirmed && self.recovery.may_lease(view) && !view.draining && view.space.free4().free() > 0 {
+        if !view.confirmed && self.recovery.may_lease(view) && !view.draining && view.space.has_unreserved4(1) {
             return (StatusState::Ready, format!("warning: {}", self.not_ready_reason(view)));
         }
         if !view.ring.exists() || !view.confirmed {
@@ -143,13 +143,13 @@ impl<'a> Diagnostics<'a> {
         if view.ring.owned() == 0 {
             return (StatusState::Waiting, self.shortage(view, None).to_string());
         }
-        match (view.space.free4().free(), fragmented_reason(view.snapshot).or_else(|| witness_reason(view))) {
-            (0, Some(reason)) => (StatusState::Waiting, format!("this node has no free address; {reason}")),
-            (0, None) => (
+        match (view.space.has_unreserved4(1), fragmented_reason(view.snapshot).or_else(|| witness_reason(view))) {
+            (false, Some(reason)) => (StatusState::Waiting, format!("this node has no free address; {reason}")),
+            (false, None) => (
                 StatusState::Ready,
                 format!("the next pod has to wait for a block transfer; {}", self.shortage(view, None)),
             ),
-            (_, note) => {
+            (true, note) => {
                 let note = note.or_else(|| prefix6_note(view)).map(|note| format!("; {note}"));
                 (StatusState::Ready, format!("this node has free addresses{}", note.unwrap_or_default()))
             }

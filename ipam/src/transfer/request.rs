@@ -179,7 +179,7 @@ fn goals(view: &View<'_>, waiting: impl Iterator<Item = Goal>) -> BTreeMap<Goal,
         return goals;
     }
     let needs_space = match view.ring.exists() {
-        true => view.confirmed && view.space.free4().free() < LOW_WATER,
+        true => view.confirmed && !view.space.has_unreserved4(LOW_WATER),
         // A joiner's request makes a lone seed create the ring.
         false => !view.config.seeds_alone() && !view.peers.alive().is_empty(),
     };

@@ -28,7 +28,7 @@ pub(super) struct FreeBlock {
 pub(super) fn block_for_request(view: &View<'_>, request: &BlockRequest) -> Option<FreeBlock> {
     let wanted_len = 32 - request.want_log2.min(32);
     // A donor that fell below the low-water mark would request the space back, and a small range would circulate.
-    let is_spare = |block: &FreeBlock| view.space.free4().free().saturating_sub(size(block.prefix)) >= LOW_WATER;
+    let is_spare = |block: &FreeBlock| view.space.has_unreserved4(size(block.prefix) + LOW_WATER);
     match request.within {
         Some(within) if within.prefix_len() == 32 && view.allows_small_blocks() => claimed_block(view, within.addr()),
         Some(within) => block_within(view, within, wanted_len),

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-/// `POST /v1/ipam/reservations`: replaces this node's reservations until the daemon exits.
+/// `POST /v1/ipam/reservations`: replaces this node's reservations, which survive restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Reservations {

@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
 use crate::error::ClusterError;
-use crate::files::{PUBLIC, put, remove};
+use crate::files::{PUBLIC, remove, replace_through};
 
 /// The desired files. Those of an earlier process stay until the map is complete.
 pub(super) struct Directory {
     path: PathBuf,
+    /// Random, so that the other pod of a rollout cannot publish it while it is empty, which means no annotations.
+    temporary: PathBuf,
     files: BTreeMap<String, Vec<u8>>,
     /// Names that may differ on disk.
     changed: BTreeSet<String>,
@@ -17,7 +20,8 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, files: BTreeMap::new(), changed: BTreeSet::new() }
+        let temporary = path.join(format!(".{:016x}.new", RandomState::new().hash_one(&path)));
+        Self { path, temporary, files: BTreeMap::new(), changed: BTreeSet::new() }
     }
 
     pub(super) fn put(&mut self, name: &str, content: Vec<u8>) {
@@ -52,7 +56,8 @@ impl Directory {
         for name in std::mem::take(&mut self.changed) {
             let path = self.path.join(&name);
             let written = match self.files.get(&name) {
-                Some(content) => put(&path, content, PUBLIC).map(drop),
+                Some(content) if fs::read(&path).is_ok_and(|present| present == *content) => Ok(()),
+                Some(content) => replace_through(&self.temporary, &path, content, PUBLIC),
                 None => remove(&path),
             };
             if written.is_err() {
@@ -73,11 +78,12 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let path = |name: &str| temporary.path().join(name);
         fs::write(path("old"), "").unwrap();
-        fs::create_dir(path(".new.new")).unwrap();
         let mut directory = Directory::new(temporary.path().to_owned());
+        assert_ne!(directory.temporary, Directory::new(temporary.path().to_owned()).temporary);
+        fs::create_dir(&directory.temporary).unwrap();
         directory.put("new", b"{}".to_vec());
         assert!(directory.flush().is_err() && path("old").exists());
-        fs::remove_dir(path(".new.new")).unwrap();
+        fs::remove_dir(&directory.temporary).unwrap();
         directory.remove_unknown();
         directory.flush().unwrap();
         assert!(path("new").exists() && !path("old").exists());

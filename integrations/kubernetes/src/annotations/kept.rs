@@ -26,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each conflict means that another node's update succeeded, so retries need no delay.
 const MAX_CONFLICTS: usize = 8;
 
-/// The daemon forgets reservations when it restarts.
+/// Reservations are repeated, because the daemon drops them during a takeover and may fail to save them.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(1);
 
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);

@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::Api;
-use meshwork_api::annotations::{self, Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, NAMESPACES, PODS, PREFIX};
+use meshwork_api::annotations::{
+    self, Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, KeptAddress, NAMESPACES, POD_NAMES, PODS, PREFIX,
+};
 use meshwork_api::client::Client as Daemon;
 use meshwork_kubernetes::{Churn, Connection, DiskCache, Mirror, Monitor, ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
@@ -40,7 +42,7 @@ const POD_FIELDS: &[&str] = &[
 /// On a mirror Pod, the UID under which the kubelet runs the static pod.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// Also the time for which a write may fail before it is reported. The two pods of a rollout can collide.
+/// Also the time for which a write may fail before it is reported.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A Pod of this node.
@@ -61,6 +63,7 @@ struct State {
     ledger: Option<Ledger>,
     namespace_files: Directory,
     pod_files: Directory,
+    name_files: Directory,
     kept_files: Directory,
 }
 
@@ -68,7 +71,7 @@ struct State {
 struct Shared {
     state: RefCell<State>,
     files_changed: Notify,
-    /// Signals a change to the ledger or to a Pod that keeps its address.
+    /// Signals a change to a local Pod that keeps its address, or to its entry in the ledger.
     kept_changed: Notify,
 }
 
@@ -81,8 +84,10 @@ pub(crate) async fn run(
     fault: watch::Sender<Option<String>>,
 ) {
     let (client, root) = (&connection.client, annotations::directory(&args.socket));
-    let [namespace_files, pod_files, kept_files] = [NAMESPACES, PODS, KEPT].map(|kind| Directory::new(root.join(kind)));
-    let state = RefCell::new(State { pods: BTreeMap::new(), ledger: None, namespace_files, pod_files, kept_files });
+    let [namespace_files, pod_files, name_files, kept_files] =
+        [NAMESPACES, PODS, POD_NAMES, KEPT].map(|kind| Directory::new(root.join(kind)));
+    let state =
+        RefCell::new(State { pods: BTreeMap::new(), ledger: None, namespace_files, pod_files, name_files, kept_files });
     let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new() };
 
     let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
@@ -105,8 +110,8 @@ pub(crate) async fn run(
 
 async fn write_files(shared: &Shared, fault: watch::Sender<Option<String>>) {
     let flush = || {
-        let State { namespace_files, pod_files, kept_files, .. } = &mut *shared.state.borrow_mut();
-        [namespace_files, pod_files, kept_files].map(Directory::flush).into_iter().find_map(Result::err)
+        let State { namespace_files, pod_files, name_files, kept_files, .. } = &mut *shared.state.borrow_mut();
+        [namespace_files, pod_files, name_files, kept_files].map(Directory::flush).into_iter().find_map(Result::err)
     };
     loop {
         let mut error = flush();
@@ -140,16 +145,20 @@ impl Shared {
     }
 
     fn on_pod(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
-        let State { pods, pod_files, kept_files, .. } = &mut *self.state.borrow_mut();
+        let State { pods, pod_files, name_files, kept_files, .. } = &mut *self.state.borrow_mut();
         let (before, now) = match event {
             WatchEvent::Put(object) => {
                 let Some(pod) = LocalPod::read(&object) else { return ControlFlow::Continue(()) };
                 pod_files.put(&pod.uid, file_of(&object));
-                (pods.insert(ObjectKey::of_json(&object), pod.clone()), Some(pod))
+                let key = ObjectKey::of_json(&object);
+                let name = format!("{}/{}", key.namespace.as_deref().unwrap_or_default(), key.name);
+                name_files.put(&pod.uid, Value::String(name).to_string().into_bytes());
+                (pods.insert(key, pod.clone()), Some(pod))
             }
             WatchEvent::Gone(key) => (pods.remove(&key), None),
             WatchEvent::Listed => {
                 pod_files.remove_unknown();
+                name_files.remove_unknown();
                 kept_files.remove_stale(|uid| pods.values().any(|pod| pod.uid == uid));
                 (None, None)
             }
@@ -159,6 +168,7 @@ impl Shared {
         }
         if let Some(gone) = before.filter(|before| now.is_none_or(|now| now.uid != before.uid)) {
             pod_files.remove(&gone.uid);
+            name_files.remove(&gone.uid);
             kept_files.remove(&gone.uid);
         }
         self.files_changed.notify_one();
@@ -166,13 +176,22 @@ impl Shared {
     }
 
     fn on_ledger(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
-        let ledger = &mut self.state.borrow_mut().ledger;
+        let State { pods, ledger, .. } = &mut *self.state.borrow_mut();
+        let local_entries = |ledger: &Ledger| -> Vec<KeptAddress> {
+            let keeping = pods.iter().filter(|(_, pod)| pod.keeps_address);
+            keeping.map(|(key, pod)| ledger.lookup(key, pod.owner.as_deref())).collect()
+        };
+        // A list may skip a version that was read from the server.
+        let (before, is_list) = (ledger.as_ref().map(local_entries), matches!(event, WatchEvent::Listed));
         match event {
             WatchEvent::Put(object) => *ledger = Some(Ledger::new(strings(&object["data"]))),
             WatchEvent::Gone(_) => *ledger = Some(Ledger::default()),
             WatchEvent::Listed => _ = ledger.get_or_insert_default(),
         }
-        self.kept_changed.notify_one();
+        // Each signal costs a request for the whole ledger, and every node sees every change.
+        if is_list || ledger.as_ref().map(local_entries) != before {
+            self.kept_changed.notify_one();
+        }
         ControlFlow::Continue(())
     }
 }

@@ -121,3 +121,18 @@ async fn a_lease_request_after_a_long_suspend_waits_for_recovery() {
     let refused = lease("after").await;
     assert!(matches!(refused, Err(LeaseError::WaitingForRing(_))), "{refused:?}");
 }
+
+#[tokio::test]
+async fn reservations_survive_a_restart() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let resume = |state: NodeState| start_with(directory.path(), state, true, Box::new(|| Duration::ZERO));
+    let (allocator, events) = resume(owner(directory.path()));
+    allocator.reserve((1..=9).map(|host| Ipv4Addr::new(10, 32, 0, host)).collect()).expect("queued");
+    end(allocator, events).await;
+    let (allocator, _events) = resume(NodeState::open(directory.path(), &mut crate::random::fill).expect("the state"));
+    let request = LeaseRequest { sandbox: "pod".into(), interface: "eth0".into(), ..LeaseRequest::default() };
+    let lease = allocator.lease(request, Duration::from_secs(30)).await.expect("a lease");
+    let unreserved = Ipv4Addr::new(10, 32, 0, 10);
+    let is_unreserved = |address: &IpAddr| matches!(address, IpAddr::V4(address) if *address >= unreserved);
+    assert!(lease.pod.addresses.iter().any(is_unreserved), "{lease:?}");
+}

@@ -73,6 +73,8 @@ pub(super) struct Worker {
     inputs_since_view: usize,
     /// The earliest time for the next write of the voter set.
     next_voters_save: Instant,
+    /// The reservations on disk.
+    saved_reservations: BTreeSet<Ipv4Addr>,
 }
 
 /// Takes a snapshot.
@@ -114,6 +116,7 @@ impl Worker {
             write_error: None,
             inputs_since_view: 0,
             next_voters_save: Instant::now(),
+            saved_reservations: BTreeSet::new(),
         }
     }
 
@@ -123,6 +126,11 @@ impl Worker {
 
     /// Runs until every handle is gone.
     pub(super) fn run(mut self, requests: &Receiver<Request>) {
+        match self.state.reservations() {
+            Ok(addresses) => self.saved_reservations = addresses,
+            Err(error) => tracing::error!(%error, "failed to read the address reservations; waiting for mesh-cluster"),
+        }
+        self.ipam.reserve(self.saved_reservations.clone());
         self.decide(Input::Started);
         self.publish_view(Vec::new());
         self.send_event(AddressEvent::Begun);
@@ -230,7 +238,7 @@ impl Worker {
                 // The caller may be gone.
                 let _ = reply.send(saved.map_err(StoreError::from));
             }
-            Request::Reserve(addresses) => self.ipam.reserve(addresses),
+            Request::Reserve(addresses) => self.reserve(addresses),
             // Handled in `run`.
             Request::Handover(_) => {}
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
@@ -246,6 +254,17 @@ impl Worker {
                 let _ = reply.send(self.record(|state| update.commit(state)).map_err(StoreError::from));
             }
         }
+    }
+
+    /// Saves them too, because the sidecar cannot repeat them if it restarts during an API server outage.
+    fn reserve(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        if addresses != self.saved_reservations {
+            match self.record(|state| state.set_reservations(&addresses)) {
+                Ok(()) => self.saved_reservations.clone_from(&addresses),
+                Err(error) => tracing::debug!(%error, "failed to save the address reservations; the sidecar retries"),
+            }
+        }
+        self.ipam.reserve(addresses);
     }
 
     fn set_pools(&mut self, table: PoolTable) {

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::Instant;
 
+use meshwork_api::model::Leases;
 use meshwork_lab::{Binaries, Host, Lab, Running, figure};
 use serde_json::{Value, json};
 
@@ -50,6 +51,9 @@ fn pools_and_fixed_addresses(api: &ApiServer, one: &Host, two: &Host) {
     assert_eq!(start(two, "plain", "b", json!({ "meshwork/ip": "10.32.9.9" })).unwrap(), "10.32.9.9");
     let by_ordinal = json!({ "meshwork/ips-by-ordinal": "10.40.0.200, 10.40.0.201" });
     assert_eq!(start(one, "locked", "c-1", by_ordinal).unwrap(), "10.40.0.201");
+    // cri-dockerd passes neither the UID nor the annotations.
+    let pooled = Pod::create(api, two, "plain", "by-name", json!({ "meshwork/pool": "web" }));
+    assert!(Pod { uid: String::new(), ..pooled }.attach(false).unwrap().starts_with("10.40.0."));
     for (namespace, name, annotations, expected) in [
         ("plain", "d", json!({ "meshwork/ip": "10.32.9.9" }), ["plain/b", "meshwork/ip"]),
         ("shop", "e", json!({ "meshwork/ip": "10.32.9.8" }), ["not in pool web", "Namespace shop"]),
@@ -115,6 +119,12 @@ fn pods_start_during_an_outage(mut api: ApiServer, host: &Host, sidecars: [Runni
     wait_for_namespaces(host);
     assert!(Pod::new(host, "plain", "static", json!({})).attach(true).unwrap().starts_with("10."));
     assert!(Pod::new(host, "shop", "pooled", json!({})).attach(true).unwrap().starts_with("10.40.0."));
+
+    // A Namespace that the node has never seen may be restricted.
+    let error = Pod::new(host, "unknown", "waiting", json!({})).call("ADD", true).unwrap_err();
+    assert!(error["code"] == 11 && error.to_string().contains("cannot read annotations"), "{error}");
+    let leases = host.get::<Leases>("/v1/pods").unwrap().leases;
+    assert_eq!(["pooled", "waiting"].map(|name| leases.iter().any(|lease| lease.pod.name == name)), [true, false]);
 }
 
 fn start_sidecar(host: &Host, api: &ApiServer) -> Running {
@@ -197,7 +207,8 @@ impl<'a> Pod<'a> {
         let sandbox = self.host.sandbox(name);
         let mut plugin = self.host.namespace().command(Binaries::find().unwrap().mesh_cni).unwrap();
         plugin.env("CNI_COMMAND", command).env("CNI_CONTAINERID", sandbox.id).env("CNI_NETNS", sandbox.netns);
-        plugin.env("CNI_ARGS", format!("K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={}", self.uid));
+        let identity = format!("K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={}", self.uid);
+        plugin.env("CNI_ARGS", format!("{identity};K8S_POD_INFRA_CONTAINER_ID={name}"));
         let mut child = plugin.env("CNI_IFNAME", "eth0").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         child.stdin.take().unwrap().write_all(config.to_string().as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
