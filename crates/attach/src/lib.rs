@@ -15,8 +15,10 @@ mod error;
 mod labels;
 mod link;
 mod pod;
+mod pools;
 mod sandbox;
 pub mod saved;
+mod source_routing;
 
 pub use address::{LeasedAddress, check_address, lease_address};
 pub use attachment::{AttachRequest, Attachment, attach, attach_with_floating};
@@ -25,6 +27,7 @@ pub use detach::{DetachRequest, collect_garbage, detach};
 pub use error::AttachError;
 pub use labels::selectable_labels;
 pub use meshwork_api::link::Mac;
+pub use pools::pool_of;
 pub use sandbox::{SANDBOX_PREFIX, sandbox_of};
 
 #[cfg(test)]

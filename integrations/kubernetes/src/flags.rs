@@ -102,7 +102,7 @@ pub(crate) struct ElectArgs {
     pub(crate) state_dir: PathBuf,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct FollowArgs {
     #[command(flatten)]
     pub(crate) place: NodeArgs,
@@ -121,6 +121,9 @@ pub(crate) struct FollowArgs {
     /// Leave new pods on flannel or Weave Net, whose pod CIDR this is, until the Node is labelled meshwork/migrated=true
     #[arg(long, env = "MESHD_MIGRATE_FROM", value_name = "CIDR", value_delimiter = ',')]
     pub(crate) migrate_from: Vec<ipnet::IpNet>,
+    /// Cache Namespace annotations here, so that pods can start after a reboot during an API server outage
+    #[arg(long, env = "MESH_CLUSTER_CACHE_DIR", value_name = "DIRECTORY")]
+    pub(crate) cache_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

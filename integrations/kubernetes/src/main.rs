@@ -8,11 +8,13 @@
 //! - [`pod_network`]: agrees on the pod ranges and IP families
 //! - [`elect`]: bootstraps the IPAM ring
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
+//! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
 //! - [`services`]: exports and imports Services
 //! - [`leave`]: hands over address blocks before a node is deleted
 //! - [`migration`]: supports `kubectl meshwork migrate` on the node
 //! - [`uninstall`]: removes the installed files
 
+mod annotations;
 mod cni;
 mod elect;
 mod error;
@@ -65,9 +67,7 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
         match flags.command {
             Command::Prepare(args) => prepare::prepare(&connect(server()?).await?, &args).await,
             Command::Elect(args) => elect::answer(connect(server()?).await?.client, &args).await,
-            Command::Follow(args) => {
-                reconcile::run(connect(server()?).await?.client, Monitor::new(&server()?), args).await
-            }
+            Command::Follow(args) => reconcile::run(connect(server()?).await?, Monitor::new(&server()?), args).await,
             Command::Leave(args) => leave::leave(connect(server()?).await?.client, &args).await,
             Command::Probe(args) => migration::probe::run(&args).await,
             Command::RemoveCni(args) => migration::remove::run(&args),

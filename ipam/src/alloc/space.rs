@@ -9,7 +9,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 use tracing::warn;
 
-use crate::alloc::free_list::FreeList;
+use crate::alloc::free_list::{FreeList, Scope};
 use crate::alloc::lease::{Lease, PodFamilies};
 use crate::alloc::pools::Pools;
 use crate::alloc::prefix6::{OwnPrefixes, Prefixes6};
@@ -28,6 +28,8 @@ pub(crate) struct AddressSpace {
     own6: OwnPrefixes,
     prefixes6: Arc<Prefixes6>,
     pools: Pools,
+    /// Free addresses that only a request for them gets.
+    reservations: BTreeSet<Ipv4Addr>,
     families: PodFamilies,
     free4: FreeList,
     free6: FreeList,
@@ -52,6 +54,7 @@ impl AddressSpace {
             own6: OwnPrefixes::new(config.range6, me, leased),
             prefixes6: Arc::default(),
             pools: Pools::default(),
+            reservations: BTreeSet::new(),
             families: PodFamilies::Dual,
             free4: FreeList::default(),
             free6: FreeList::default(),
@@ -61,6 +64,32 @@ impl AddressSpace {
             contested: IntervalSet::default(),
             quarantined: BTreeSet::new(),
         }
+    }
+
+    pub(crate) fn reserve(&mut self, addresses: BTreeSet<Ipv4Addr>) {
+        if self.reservations != addresses {
+            tracing::info!(addresses = addresses.len(), "address reservations changed");
+            self.reservations = addresses;
+        }
+    }
+
+    /// The next unreserved IPv4 address, from the pool with this span or from outside all pools.
+    pub(crate) fn next4(&self, pool: Option<(u32, u32)>) -> Option<u32> {
+        let next = self.free4.next(pool)?;
+        if !self.reservations.contains(&next.into()) {
+            return Some(next);
+        }
+        let mut unreserved = self.free4.clone();
+        self.reservations.iter().for_each(|address| unreserved.take((*address).into()));
+        unreserved.next(pool)
+    }
+
+    /// Whether at least `count` IPv4 addresses outside pools are free and unreserved.
+    pub(crate) fn has_unreserved4(&self, count: u64) -> bool {
+        let Some(surplus) = self.free4.free().checked_sub(count) else { return false };
+        let is_counted = |number: &u32| self.free4.is_in(Scope::Common, *number) && self.free4.is_free(*number);
+        let reserved = self.reservations.iter().map(|address| u32::from(*address)).filter(is_counted);
+        self.reservations.len() as u64 <= surplus || reserved.count() as u64 <= surplus
     }
 
     pub(crate) fn set_families(&mut self, families: PodFamilies) {

@@ -29,7 +29,7 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    cni_fault: watch::Receiver<Option<String>>,
+    faults: [watch::Receiver<Option<String>>; 2],
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
@@ -44,7 +44,7 @@ pub(super) async fn report(
             health.faults.push(OUTDATED_SETTINGS.to_owned());
             health.blocks_rollout = true;
         }
-        health.faults.extend(cni_fault.borrow().clone());
+        health.faults.extend(faults.iter().filter_map(|fault| fault.borrow().clone()));
         // During a migration, `kubectl meshwork migrate` checks which network new pods join.
         if gate.mode(&cni.networks) == Mode::Normal {
             health.faults.extend(conflicting_config(&cni));

@@ -1,6 +1,7 @@
 //! Meshwork on a real Kubernetes cluster, installed as the README says. Each of the three nodes has its own kubelet,
 //! container runtime and kube-proxy. `make test-k8s` and `make test-long` run these tests.
 
+mod annotations;
 mod cluster;
 mod conformance;
 mod cross_cloud;
@@ -10,6 +11,7 @@ mod flannel;
 mod images;
 mod kubeadm;
 mod migration;
+mod multus;
 mod node;
 mod policies;
 mod resilience;
