@@ -108,7 +108,7 @@ conformance: test-build
 
 # Adds the long scenarios, and runs randomised tests with all their schedules.
 test-long: test-build
-	@scripts/setup kubernetes
+	@scripts/setup long
 	export MESHWORK_SCHEDULES=$(FULL_SCHEDULES); $(NEXTEST) --profile long --run-ignored all $(TESTS)
 
 # Runs the tests of testing/lab/faults.toml and checks their speed targets. Needs an idle machine.

@@ -42,6 +42,7 @@ pub(crate) fn save(
     };
     let saved =
         SavedAttachment::new(runtime, container.id.clone(), arguments.pool.clone(), arguments.ip.is_some(), lease);
+    let saved = SavedAttachment { floating: arguments.floating.clone(), ..saved };
     locked.save(&saved).context("attached, but cannot save the attachment for the container's next start")
 }
 

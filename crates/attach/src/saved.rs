@@ -39,6 +39,9 @@ pub struct SavedAttachment {
     pub is_address_fixed: bool,
     /// The IPv4 address.
     pub address: Option<IpAddr>,
+    /// The floating addresses that the container may take.
+    #[serde(default)]
+    pub floating: Vec<IpAddr>,
     /// Name of the link inside the container.
     pub interface: String,
     /// The pod's name, namespace and labels.
@@ -67,6 +70,7 @@ impl SavedAttachment {
             pool,
             is_address_fixed,
             address: lease.addresses.iter().copied().find(IpAddr::is_ipv4),
+            floating: Vec::new(),
             interface: lease.interface.clone(),
             pod: lease.pod.clone(),
             sandbox: lease.sandbox.clone(),
@@ -78,7 +82,10 @@ impl SavedAttachment {
     /// The same attachment with the lease of a later start.
     #[must_use]
     pub fn with_lease(self, lease: &Lease) -> Self {
-        Self::new(self.runtime, self.container, self.pool, self.is_address_fixed, lease)
+        Self {
+            floating: self.floating,
+            ..Self::new(self.runtime, self.container, self.pool, self.is_address_fixed, lease)
+        }
     }
 }
 

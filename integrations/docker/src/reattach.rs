@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::Leases;
 use meshwork_attach::saved::{Runtime, SavedAttachment, SavedAttachments};
-use meshwork_attach::{AttachError, AttachRequest, DetachRequest, attach, detach, sandbox_of};
+use meshwork_attach::{AttachError, AttachRequest, DetachRequest, attach_with_floating, detach, sandbox_of};
 use meshwork_sys::inotify::DirectoryWatch;
 use meshwork_sys::netlink::Netlink;
 use tokio::process::Command;
@@ -161,10 +161,14 @@ impl Reattacher {
             network: None,
             masquerade: true,
         };
-        let attachment = match attach(&self.mesh, &request) {
+        let attachment = match attach_with_floating(&self.mesh, &request, &saved.floating) {
             Err(AttachError::Client(error @ ClientError::Api { status: 409, .. })) if !saved.is_address_fixed => {
                 tracing::warn!(container = saved.pod.name, %error, "the container's address is taken; it gets a new one");
-                attach(&self.mesh, &AttachRequest { address: None, claim: false, ..request })
+                attach_with_floating(
+                    &self.mesh,
+                    &AttachRequest { address: None, claim: false, ..request },
+                    &saved.floating,
+                )
             }
             attached => attached,
         };
