@@ -1,5 +1,7 @@
 //! Command-line definition. The doc comments here are the help text.
 
+mod attach;
+
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -8,8 +10,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use meshwork_api::model::DEFAULT_SOCKET;
-use meshwork_npc::names::{self, NameError};
 
+pub(crate) use self::attach::AttachArgs;
 use crate::connectivity::ConnectivityCommand;
 use crate::flows::FlowsArguments;
 use crate::help::{self, examples};
@@ -574,58 +576,6 @@ pub(crate) enum SecretCommand {
         #[arg(long)]
         file: Option<PathBuf>,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct AttachArgs {
-    /// A running Docker, podman or containerd container, an `ip netns` name, or a namespace path. Qualify an ambiguous
-    /// name as docker:NAME, podman:NAME, containerd:NAME or netns:NAME
-    #[arg(value_name = "NAME")]
-    pub(crate) netns: PathBuf,
-    /// Request this IPv4 address. Any free address of the range works on any node
-    #[arg(long, value_name = "ADDRESS")]
-    pub(crate) ip: Option<IpAddr>,
-    /// Accepted for compatibility: --ip always claims its address
-    #[arg(long, requires = "ip")]
-    pub(crate) claim: bool,
-    /// Let the pod take this floating IPv4 address, for example with keepalived; repeatable or comma-separated
-    #[arg(long = "floating-ip", value_name = "ADDRESS", value_delimiter = ',')]
-    pub(crate) floating: Vec<IpAddr>,
-    /// Allocate the IPv4 address from this pool
-    #[arg(long, value_name = "NAME")]
-    pub(crate) pool: Option<String>,
-    /// Pod namespace, for DNS and network policy
-    #[arg(long, default_value = "", value_parser = |text: &str| optional_name(text, names::namespace))]
-    pub(crate) namespace: String,
-    /// Pod name, for DNS and `policy explain` [default: the container name; none for a network namespace]
-    #[arg(long, value_parser = |text: &str| optional_name(text, names::object))]
-    pub(crate) pod: Option<String>,
-    /// Pod label, in addition to the container's; repeatable or comma-separated
-    #[arg(long = "label", value_name = "KEY=VALUE", value_delimiter = ',', value_parser = label)]
-    pub(crate) labels: Vec<(String, String)>,
-    /// Interface name [default: mesh0 in a container, otherwise eth0]
-    #[arg(long, value_parser = interface)]
-    pub(crate) interface: Option<String>,
-}
-
-fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.trim().split_once('=').ok_or("expected KEY=VALUE")?;
-    names::label_key(key).and(names::label_value(value)).map_err(|error| error.to_string())?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
-fn optional_name(text: &str, check: fn(&str) -> Result<(), NameError>) -> Result<String, NameError> {
-    if text.is_empty() { Ok(String::new()) } else { check(text).map(|()| text.to_owned()) }
-}
-
-fn interface(name: &str) -> Result<String, String> {
-    let allowed = name.chars().all(|character| !matches!(character, '/' | ':') && !character.is_whitespace());
-    if matches!(name, "" | "." | ".." | "lo") || name.len() > 15 || !allowed {
-        return Err(
-            "an interface name must have 1 to 15 bytes, without `/`, `:` or spaces, and must not be lo".to_owned()
-        );
-    }
-    Ok(name.to_owned())
 }
 
 #[cfg(test)]
