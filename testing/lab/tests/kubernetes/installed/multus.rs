@@ -70,11 +70,7 @@ pub(super) fn is_supported(cluster: &Cluster<'_>, lab: &Lab) {
 }
 
 fn install(cluster: &Cluster<'_>, lab: &Lab) {
-    let programs = [
-        ("multus", "/usr/src/multus-cni/bin/multus"),
-        ("install_multus", "/install_multus"),
-        ("thin_entrypoint", "/thin_entrypoint"),
-    ];
+    let programs = [("multus", "/usr/src/multus-cni/bin/multus"), ("thin_entrypoint", "/thin_entrypoint")];
     let layer = programs.into_iter().fold(Layer::default(), |layer, (name, path)| {
         layer.program(Path::new("/"), &tools::bin("multus").join(name), path).unwrap()
     });
@@ -82,6 +78,9 @@ fn install(cluster: &Cluster<'_>, lab: &Lab) {
     images::write(IMAGE, layer, &["/thin_entrypoint"], &archive);
     lab.hosts()[..2].iter().for_each(|host| ctr_images(host, &["import", archive.to_str().unwrap()]));
     let upstream = fs::read_to_string(tools::share("multus", "deployments").join("multus-daemonset.yml")).unwrap();
+    // The init container installs a further plugin that is not built. The main container copies Multus too.
+    let (start, init) = upstream.split_once("      initContainers:").unwrap();
+    let upstream = format!("{start}{}", &init[init.find("      terminationGracePeriodSeconds:").unwrap()..]);
     // The nodes' files are in memory, so the copied binary counts towards the container's limit.
     let manifest = upstream.replace("ghcr.io/k8snetworkplumbingwg/multus-cni:snapshot", IMAGE).replace("50Mi", "300Mi");
     let file = lab.host(1).directory().join("multus.yaml");
