@@ -89,6 +89,9 @@ fn install(cluster: &Cluster<'_>, lab: &Lab) {
     for host in &lab.hosts()[..2] {
         let config = host.directory().join("root/etc/cni/net.d/00-multus.conflist");
         wait_for(cluster, "the configuration of Multus", || config.exists());
+        // This release puts brackets around an IPv4 address, which the Go that builds it here rejects.
+        let kubeconfig = config.with_file_name("multus.d/multus.kubeconfig");
+        fs::write(&kubeconfig, fs::read_to_string(&kubeconfig).unwrap().replace("[10.96.0.1]", "10.96.0.1")).unwrap();
     }
 }
 
