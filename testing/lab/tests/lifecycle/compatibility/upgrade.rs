@@ -13,7 +13,6 @@ use meshwork_lab::{Binaries, Builder, Host, Lab, Pod, Progress, eventually, figu
 use tempfile::TempDir;
 
 use super::DEADLINE;
-use crate::support::wait_until;
 
 /// Datagrams per second in each direction.
 const RATE: u64 = 2_000;
@@ -145,9 +144,9 @@ fn a_pool_is_isolated_from_the_pods_of_a_released_node() {
     let [(member, addresses), (other, _)] = [two, three].map(|host| attach(host, "member", &["--pool", "db"]));
     // The released node does not know the pool, so it leases the pool's addresses to ordinary pods.
     let (inside, inside_addresses) = attach(old, "inside", &["--ip", "10.40.15.1"]);
-    wait_until("replies within the pool", || replies(&other, &addresses) == 2);
+    wait_until("replies within the pool", || Ok(replies(&other, &addresses)), |count| *count == 2);
     for (pod, own) in [(ordinary.namespace(), ordinary.addresses()), (&inside, &inside_addresses[..])] {
-        wait_until("replies between ordinary pods", || replies(pod, control.addresses()) == 2);
+        wait_until("replies between ordinary pods", || Ok(replies(pod, control.addresses())), |count| *count == 2);
         assert_eq!((replies(pod, &addresses), replies(&member, own)), (0, 0), "{own:?}");
     }
 }
