@@ -87,7 +87,7 @@ fn claims_of_single_addresses_in_a_large_range_cause_no_duplicate() {
         let settings = Settings { older, ..Settings::STRICT };
         let generate =
             |seed| Schedule { range: "10.9.0.0/17", settings, ..Schedule::generate(FaultModel::Safe, seed, 500) };
-        run_generated(schedules().div_ceil(20).max(10), generate)
+        run_generated(schedules().div_ceil(20).max(25), generate)
     };
     let (upgraded, mixed) = (run(None), run(Some(1)));
     assert_eq!((upgraded.duplicates, mixed.duplicates), (0, 0));
