@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use meshwork_ipam::{Claim, Input, LeaseError, LeaseRequest};
+use meshwork_ipam::{Claim, Input, LeaseError, LeaseRequest, Pools};
 
 use crate::lossless::LosslessMesh;
 
@@ -45,6 +45,26 @@ fn consecutive_addresses_move_between_nodes_one_by_one() {
     }
     assert_eq!((0..3).map(|node| mesh.owned(node)).sum::<u64>(), 1 << 20);
     drain(&mut mesh, 1);
+}
+
+#[test]
+fn a_small_pool_serves_many_nodes_to_its_last_address() {
+    for (cidr, size) in [("10.40.0.16/28", 16), ("10.40.0.0/24", 256)] {
+        let (mut mesh, cidr) = (mesh(8, 8), cidr.parse().unwrap());
+        let pools = Pools::new("10.32.0.0/12".parse().unwrap(), [("small".to_owned(), cidr)]).unwrap();
+        mesh.nodes.iter_mut().for_each(|node| node.ipam.keep_apart(pools.clone()));
+        let request = |number: usize| LeaseRequest {
+            sandbox: number.to_string(),
+            pool: Some("small".to_owned()),
+            ..LeaseRequest::default()
+        };
+        let leased: BTreeSet<_> = (0..size).map(|number| mesh.ask(number % 8, request(number)).unwrap()).collect();
+        assert!(leased.len() == size && leased.iter().all(|address| cidr.contains(address)), "{leased:?}");
+        assert_eq!(mesh.ask(0, request(size)).unwrap_err().code(), "range_exhausted");
+        mesh.release(3, "3");
+        mesh.advance(Duration::from_secs(2));
+        assert!(leased.contains(&mesh.ask(0, request(size)).unwrap()), "a freed address moves");
+    }
 }
 
 #[test]
