@@ -100,10 +100,11 @@ pub(crate) fn create(driver: &Arc<Driver>, request: &NetworkRequest) -> Result<(
         return Err(Error::Invalid(AUX_UNSUPPORTED.to_owned()));
     }
     if ipam.address_space != DRIVER {
-        return replace::schedule(driver, &request.id, ipam);
+        return replace::schedule(driver, &request.id, ipam, configured.pool.as_deref());
     }
     let gateway = ipam.gateway.parse::<Ipv4Net>().map_err(|_| Error::Unknown("network"))?.addr();
     let network = Network { id: request.id.clone(), subnet: driver.store.network(gateway)?.subnet, ..configured };
+    pools::check_owner(&driver.mesh, network.subnet, network.pool.as_deref())?;
     driver.store.update(|state| state.networks.insert(gateway, network))?;
     driver.wake();
     Ok(())

@@ -2,7 +2,7 @@
 
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::client::{Client, ClientError};
-use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest};
+use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest, PoolState};
 
 use crate::error::{Error, Result};
 use crate::state::Network;
@@ -10,12 +10,38 @@ use crate::state::Network;
 /// Checks that a pool can have this subnet.
 pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
     let ranges = mesh.get::<Ipam>("/v1/ipam")?.summary.range;
-    match ranges.into_iter().find(|range| range.addr().is_ipv4()) {
-        Some(range) if !range.contains(&IpNet::V4(subnet)) => Err(Error::Invalid(format!(
+    if let Some(range) = ranges.into_iter().find(|range| range.addr().is_ipv4())
+        && !range.contains(&IpNet::V4(subnet))
+    {
+        return Err(Error::Invalid(format!(
             "the subnet {subnet} is outside the mesh's range; choose one inside {range}, or omit --subnet"
+        )));
+    }
+    match overlapping(mesh, subnet)? {
+        Some(pool) if pool.cidr != subnet => Err(Error::Invalid(format!(
+            "the subnet {subnet} overlaps the pool {} ({}); choose another, or omit --subnet",
+            pool.name, pool.cidr
         ))),
         _ => Ok(()),
     }
+}
+
+/// Checks that a pool with this subnet can be the network's. `named` is its `pool` option. The network's name is not known
+/// yet, so any default pool may be its own.
+pub(crate) fn check_owner(mesh: &Client, subnet: Option<Ipv4Net>, named: Option<&str>) -> Result<()> {
+    let Some(subnet) = subnet else { return Ok(()) };
+    let Some(Pool { name, .. }) = overlapping(mesh, subnet)? else { return Ok(()) };
+    if named.map_or(name.starts_with("docker-"), |named| named == name) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "the subnet {subnet} belongs to the pool {name}; use that pool with --opt pool={name}, or choose another subnet"
+    )))
+}
+
+fn overlapping(mesh: &Client, subnet: Ipv4Net) -> Result<Option<Pool>> {
+    let mut active = mesh.pools()?.pools.into_iter().filter(|pool| pool.state == PoolState::Active);
+    Ok(active.find(|pool| pool.cidr.contains(&subnet) || subnet.contains(&pool.cidr)))
 }
 
 /// Returns the network's pool. Another host may have removed the pool, so it is created whenever it is missing.

@@ -27,11 +27,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Validates a network that is being created, and starts its replacement.
-pub(crate) fn schedule(driver: &Arc<Driver>, id: &str, ipam: &IpamData) -> Result<()> {
+pub(crate) fn schedule(driver: &Arc<Driver>, id: &str, ipam: &IpamData, pool: Option<&str>) -> Result<()> {
     if ipam.address_space != BUILT_IN {
         return Err(Error::Invalid(format!("a meshwork network needs its own addresses; use --ipam-driver {DRIVER}")));
     }
     let subnet = chosen_subnet(driver, ipam.pool)?;
+    pools::check_owner(&driver.mesh, subnet, pool)?;
     driver.store.update(|state| state.replacements.insert(id.to_owned(), subnet))?;
     let (driver, id) = (Arc::clone(driver), id.to_owned());
     let poll = move || {

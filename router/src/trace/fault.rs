@@ -66,6 +66,12 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
         (POLICY_TABLE, _) => by_policy(chain, known.policy),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::EGRESS) => by_isolation("source", text),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::INGRESS) => by_isolation("destination", text),
+        (guard::TABLE_NAME, isolation::DISPATCH) => Step::ok(
+            Stage::Firewall,
+            "",
+            "a node with isolated pods does not forward between docker_gwbridge and the mesh",
+        )
+        .failed(Cause::PoolIsolation, "use a published port, or connect both containers to the same network"),
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
                 .failed(Cause::HostHidden, "run `meshctl expose` on that node")
@@ -218,6 +224,7 @@ mod tests {
             ("meshwork-npc-interlock-7", "input", "drop", Cause::Policy),
             ("meshwork", "hide", "reject", Cause::HostHidden),
             ("meshwork", "isolated_to_0123456789abcdef", "drop", Cause::PoolIsolation),
+            ("meshwork", "isolation", "drop", Cause::PoolIsolation),
             ("meshwork", "guard", "drop", Cause::MeshFilter),
         ] {
             let mut journey = journey(Checkpoint::Before(Hook::Forward));

@@ -16,7 +16,10 @@ use super::guard::{FAMILIES, OverlayDevices, TABLE, TABLE_NAME, element, line, r
 /// Counts dropped packets. It is also the drop reason in `status` and in metrics.
 pub(super) const COUNTER: &str = "pool_isolation";
 
-const DISPATCH: &str = "isolation";
+pub(crate) const DISPATCH: &str = "isolation";
+
+/// Docker gives a container with published ports a second interface on this bridge.
+const DOCKER_BRIDGE: &str = "docker_gwbridge";
 
 /// A pool's chains are named by these prefixes and its id.
 pub(crate) const EGRESS: &str = "isolated_from_";
@@ -57,6 +60,14 @@ pub(super) fn append(script: &mut String, overlay: &Overlay, isolation: &Isolati
     line(script, &format!("add counter {TABLE} {COUNTER}"));
     line(script, &format!("add chain {TABLE} {DISPATCH} {{ type filter hook postrouting priority 80; }}"));
     line(script, &format!("flush chain {TABLE} {DISPATCH}"));
+    // Addresses on the bridge belong to no pool, so only published ports may connect it with the mesh.
+    for (ip, family, _) in FAMILIES {
+        for (interface, address) in [("iifname", "daddr"), ("oifname", "saddr")] {
+            let crossing = format!("{interface} {DOCKER_BRIDGE:?} {ip} {address} @overlay{family}");
+            let unpublished = "ct direction original ct status & dnat == 0";
+            rule(script, DISPATCH, &format!("{crossing} {unpublished} counter name {COUNTER} drop"));
+        }
+    }
     for (id, pool) in &isolation.pools {
         pool_objects(script, overlay, *id, pool, isolation.is_complete);
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use meshwork_lab::{figure, took};
 
-use super::machine::{boot_both, lab};
+use super::machine::{Machine, boot_both, lab};
 use super::{fetch, probe};
 use crate::support::wait_until;
 
@@ -75,6 +75,7 @@ fn compose_services_resolve_to_their_replicas_on_all_hosts() {
 fn addresses_ports_multicast_and_connections_work_on_each_release() {
     let lab = lab("dockeruse");
     let machines = boot_both(&lab);
+    machines[1].sh("meshctl pool create db 10.41.0.0/24");
     for machine in &machines {
         machine.sh("docker network create -d meshwork --subnet 10.40.0.0/24 shop");
         machine.sh("docker network create -d meshwork --ipam-driver meshwork other");
@@ -96,6 +97,7 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
         assert_eq!(far.sh(&format!("socat -u TCP:{near_host}:8080 -")), format!("hello {far_host}"));
         let outbound = far.sh(&format!("docker exec client socat -u TCP:{near_host}:8080 -"));
         assert_eq!(outbound, format!("hello {far_host}"), "outbound traffic is masqueraded");
+        check_bridge_isolation(near);
 
         near.sh("docker exec -d web socat -u UDP-RECV:5000,ip-add-membership=239.1.2.3:0.0.0.0 CREATE:/tmp/received");
         let send = "docker exec client sh -c 'echo multicast | socat -u - UDP-SENDTO:239.1.2.3:5000'";
@@ -123,16 +125,41 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
     for (options, remedy) in [
         ("--subnet 192.0.2.0/24", "choose one inside 10.32.0.0/12"),
         ("--ipam-driver meshwork --subnet 192.0.2.0/24", "choose one inside 10.32.0.0/12"),
+        ("--subnet 10.41.0.0/25", "overlaps the pool db"),
+        ("--ipam-driver meshwork --subnet 10.41.0.0/25", "overlaps the pool db"),
+        ("--subnet 10.41.0.0/24", "--opt pool=db"),
+        ("--ipam-driver meshwork --subnet 10.41.0.0/24", "--opt pool=db"),
         ("--opt isolate=false", "the options are"),
         ("--ipam-driver meshwork --ipv6", "without --ipv6"),
     ] {
         let refused = two.fails(&format!("docker network create -d meshwork {options} bad"));
         assert!(refused.contains(remedy), "{refused}");
     }
+    two.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.41.0.0/24 --opt pool=db good");
     for machine in &machines {
         machine.wait_for_leases(&[]);
         assert_eq!(machine.sh("ip -o link | grep -cE 'veth[ch][0-9a-f]{10}|mw[0-9a-f]{11}' || true"), "0");
     }
+}
+
+/// The container `web` is on an isolated network and publishes its port 80 as 8080.
+fn check_bridge_isolation(machine: &Machine<'_>) {
+    for network in ["open1", "open2"] {
+        machine.sh(&format!("docker network create -d meshwork --ipam-driver meshwork --opt isolated=false {network}"));
+    }
+    machine.sh("serve --name public --network open1 --publish 8081:80; serve --name plain --network open2");
+    machine.sh("meshctl expose");
+    let plain = machine.address("plain", "open2");
+    let greeting = machine.wait_for(&format!("docker exec public {}", fetch(&plain)));
+    assert_eq!(greeting, format!("hello {}", machine.address("public", "open1")));
+    machine.fails(&format!("docker exec web {}", probe(&plain)));
+
+    let bridged = machine.sh(r"docker exec web ip -o -4 address show to 172.16.0.0/12 | grep -oP 'inet \K[0-9.]+'");
+    machine.wait_for(&fetch(&bridged));
+    let host = machine.host.underlay()[0];
+    machine.wait_for(&format!("docker exec plain socat -u TCP:{host}:8080,connect-timeout=5 - | grep hello"));
+    machine.fails(&format!("docker exec plain {}", probe(&bridged)));
+    machine.sh("meshctl hide; docker rm --force public plain");
 }
 
 #[test]
