@@ -75,6 +75,9 @@ pub(crate) fn attach_namespace(client: &Client, arguments: &AttachArgs) -> anyho
     };
     let saved = container.as_ref().and_then(|_| reattachment::open());
     let locked = reattachment::lock(saved.as_ref())?;
+    // If the daemon is unreachable, attaching reports that.
+    let leases = client.get::<Leases>("/v1/pods").map(|list| list.leases).unwrap_or_default();
+    let previous = leases.iter().find(|lease| lease.sandbox == request.sandbox && lease.interface == request.interface);
     let attachment =
         attach_with_floating(client, &request, &arguments.floating).context("cannot attach the namespace")?;
     if let Some(container) = &container {
@@ -82,6 +85,13 @@ pub(crate) fn attach_namespace(client: &Client, arguments: &AttachArgs) -> anyho
     }
     for remark in &attachment.remarks {
         eprintln!("meshctl: {remark}");
+    }
+    if let Some(dropped) = previous.and_then(|previous| dropped_identity(&previous.pod, &attachment.lease.pod)) {
+        eprintln!(
+            "meshctl: warning: attaching again replaced the pod's identity and dropped `{}`; to restore it, repeat the \
+             command with those options",
+            sanitize(&dropped)
+        );
     }
     if attachment.lease.pod.name.is_empty() && !arguments.namespace.is_empty() {
         eprintln!("meshctl: the pod has no name and gets no DNS record; repeat the command with --pod NAME");
@@ -103,6 +113,19 @@ fn identity(arguments: &AttachArgs, container: Option<&Container>) -> PodIdentit
     }
 }
 
+/// The options that would restore what `old` has and `new` lacks.
+fn dropped_identity(old: &PodIdentity, new: &PodIdentity) -> Option<String> {
+    let mut options = Vec::new();
+    for (option, before, after) in [("--pod", &old.name, &new.name), ("--namespace", &old.namespace, &new.namespace)] {
+        if !before.is_empty() && after.is_empty() {
+            options.push(format!("{option} {before}"));
+        }
+    }
+    let labels = old.labels.iter().filter(|(key, _)| !new.labels.contains_key(key.as_str()));
+    options.extend(labels.map(|(key, value)| format!("--label {key}={value}")));
+    (!options.is_empty()).then(|| options.join(" "))
+}
+
 /// A hint for a container that does not use the mesh's DNS server. Its runtime would overwrite changes to
 /// `resolv.conf`.
 fn dns_hint(container: &Container, lease: &Lease) -> Option<String> {
@@ -117,9 +140,11 @@ fn dns_hint(container: &Container, lease: &Lease) -> Option<String> {
 /// A container runtime owns the attachment.
 pub(crate) fn detach_namespace(client: &Client, reference: &Path, interface: Option<&str>) -> anyhow::Result<Detached> {
     let Namespace { path: netns, container } = namespaces::find(reference)?;
-    let name =
+    let name: String =
         container.as_ref().map_or_else(|| reference.to_string_lossy().into(), |container| container.name.clone());
-    let current = sandbox_of(&netns);
+    let is_id = container.is_none() && is_sandbox_id(&name) && !netns.exists();
+    let current = if is_id { Ok(name.clone()) } else { sandbox_of(&netns) };
+    let netns = if is_id { reference.to_owned() } else { netns };
     let forgotten = reattachment::forget(|saved| {
         let is_same = container.as_ref().is_some_and(|container| container.id == saved.container)
             || current.as_ref().is_ok_and(|id| *id == saved.sandbox && sandbox_of(&saved.netns).is_ok());
@@ -138,12 +163,23 @@ pub(crate) fn detach_namespace(client: &Client, reference: &Path, interface: Opt
     }
     let mut addresses = Vec::new();
     for lease in ours {
-        let request =
-            DetachRequest { sandbox: lease.sandbox, interface: Some(lease.interface), netns: Some(netns.clone()) };
+        let path = if is_id {
+            // The recorded path may lead to another namespace by now.
+            Some(PathBuf::from(&lease.netns)).filter(|path| sandbox_of(path).is_ok_and(|id| id == lease.sandbox))
+        } else {
+            Some(netns.clone())
+        };
+        let request = DetachRequest { sandbox: lease.sandbox, interface: Some(lease.interface), netns: path };
         detach(client, &request).context("cannot detach the namespace")?;
         addresses.extend(lease.addresses);
     }
     Ok(Detached { addresses, netns })
+}
+
+/// Whether the text has the form of a manual attachment's sandbox ID.
+fn is_sandbox_id(text: &str) -> bool {
+    let numbers = text.strip_prefix(SANDBOX_PREFIX).and_then(|rest| rest.split_once('-'));
+    numbers.is_some_and(|(device, inode)| device.parse::<u64>().is_ok() && inode.parse::<u64>().is_ok())
 }
 
 /// Removes all manual attachments on this host.
@@ -203,6 +239,21 @@ mod tests {
         assert!(dns_hint(&with_servers(Some(&["192.0.2.1"])), &lease).unwrap().contains("--dns 169.254.67.53"));
         assert_eq!(dns_hint(&with_servers(Some(&["169.254.67.53"])), &lease), None);
         assert_eq!(dns_hint(&with_servers(None), &lease), None, "the runtime does not report DNS servers");
+    }
+
+    #[test]
+    fn a_dropped_identity_is_listed_as_options() {
+        let labels = [("app".to_owned(), "db".to_owned())].into();
+        let (named, empty) =
+            (PodIdentity { namespace: "shop".into(), name: "g".into(), labels }, PodIdentity::default());
+        assert_eq!(dropped_identity(&named, &empty).unwrap(), "--pod g --namespace shop --label app=db");
+        assert_eq!((dropped_identity(&named, &named), dropped_identity(&empty, &named)), (None, None));
+    }
+
+    #[test]
+    fn sandbox_ids_are_distinguished_from_names() {
+        assert!(is_sandbox_id(&sandbox_of(Path::new("/proc/self/ns/net")).unwrap()));
+        assert!(!is_sandbox_id("netns-1") && !is_sandbox_id("netns-a-b") && !is_sandbox_id("web"));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! `meshctl pool`: creates, lists and removes address pools.
 
+use std::net::Ipv4Addr;
+
 use clap::Subcommand;
 use ipnet::Ipv4Net;
 use meshwork_api::client::Client;
@@ -21,6 +23,7 @@ pub(crate) enum PoolCommand {
         /// 1 to 63 letters, digits, `-`, `_` or `.`
         name: String,
         /// Unused part of the mesh's IPv4 range [default: derived from the name]
+        #[arg(value_parser = parse_cidr)]
         cidr: Option<Ipv4Net>,
         /// Size of the derived CIDR [default: 20, or more in small ranges]
         #[arg(long, value_name = "BITS", conflicts_with = "cidr")]
@@ -46,6 +49,13 @@ pub(crate) enum PoolCommand {
         #[arg(long)]
         superseded: bool,
     },
+}
+
+fn parse_cidr(text: &str) -> Result<Ipv4Net, String> {
+    text.parse::<Ipv4Net>().map_err(|_| match text.parse::<Ipv4Addr>() {
+        Ok(address) => format!("add a prefix length, as in {address}/24"),
+        Err(_) => "expected an IPv4 CIDR, such as 10.40.0.0/24".to_owned(),
+    })
 }
 
 pub(crate) fn run(global: &Global, client: &Client, command: Option<&PoolCommand>) -> anyhow::Result<bool> {

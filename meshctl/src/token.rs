@@ -10,6 +10,7 @@ use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
 use crate::cli::Global;
 use crate::help::examples;
 use crate::output::print;
+use crate::units::age;
 use crate::{invite, table};
 
 #[derive(Debug, Subcommand)]
@@ -20,7 +21,7 @@ pub(crate) enum TokenCommand {
     #[command(after_help = examples(&["token create > token", "token create --ttl 10m --uses 1 --cluster west"]))]
     Create {
         /// Lifetime, such as 10m or 7d; at most 365 days
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = meshwork_settings::seconds(1..=MAX_TTL_S))]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = lifetime)]
         ttl: u32,
         /// Number of hosts or clusters that may join [default: unlimited]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_USES)))]
@@ -41,6 +42,13 @@ pub(crate) enum TokenCommand {
     },
 }
 
+fn lifetime(text: &str) -> Result<u32, String> {
+    if text.contains('M') {
+        return Err("the unit M is ambiguous; use m for minutes or d for days".to_owned());
+    }
+    meshwork_settings::seconds(1..=MAX_TTL_S)(text)
+}
+
 pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> anyhow::Result<()> {
     match command {
         TokenCommand::Create { ttl, uses, cluster, address } => {
@@ -57,6 +65,7 @@ pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> a
                 Some(name) => eprintln!("meshctl: the token grants only the secret of cluster {name}"),
                 None => eprintln!("meshctl: the token grants this node's mesh secret and all of its cluster secrets"),
             }
+            eprintln!("meshctl: the token expires in {}", age(f64::from(*ttl)));
             print(global.output, &created, |created, _| format!("{}\n", created.token))
         }
         TokenCommand::List => print(global.output, &client.get::<Tokens>("/v1/tokens")?, table::tokens),

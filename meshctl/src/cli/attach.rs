@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use ipnet::IpNet;
 use meshwork_npc::names::{self, NameError};
 
 #[derive(Debug, Args)]
@@ -12,14 +13,14 @@ pub(crate) struct AttachArgs {
     /// name as docker:NAME, podman:NAME, containerd:NAME or netns:NAME
     #[arg(value_name = "NAME")]
     pub(crate) netns: PathBuf,
-    /// Request this IPv4 address. Any free address of the range works on any node
-    #[arg(long, value_name = "ADDRESS")]
+    /// Request this IPv4 address. Any free address of the range works on any node. A prefix length is ignored
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(crate) ip: Option<IpAddr>,
     /// Accepted for compatibility: --ip always claims its address
     #[arg(long, requires = "ip")]
     pub(crate) claim: bool,
     /// Let the pod take this floating IPv4 address, for example with keepalived; repeatable or comma-separated
-    #[arg(long = "floating-ip", value_name = "ADDRESS", value_delimiter = ',')]
+    #[arg(long = "floating-ip", value_name = "ADDRESS", value_delimiter = ',', value_parser = address)]
     pub(crate) floating: Vec<IpAddr>,
     /// Allocate the IPv4 address from this pool
     #[arg(long, value_name = "NAME")]
@@ -36,6 +37,12 @@ pub(crate) struct AttachArgs {
     /// Interface name [default: mesh0 in a container, otherwise eth0]
     #[arg(long, value_parser = interface)]
     pub(crate) interface: Option<String>,
+}
+
+/// Also accepts Weave Net's form, which has a prefix length.
+fn address(text: &str) -> Result<IpAddr, String> {
+    let parsed = text.parse::<IpAddr>().or_else(|_| text.parse::<IpNet>().map(|net| net.addr()));
+    parsed.map_err(|_| "expected an IP address, such as 10.32.0.7".to_owned())
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

@@ -237,7 +237,7 @@ pub(crate) enum Command {
     ///
     /// Undoes `attach`, even if the container no longer exists. Pods created through CNI are removed by their runtime.
     Detach {
-        /// Container or namespace, as for `attach`
+        /// Container or namespace, as for `attach`, or a sandbox ID from `meshctl ps`
         #[arg(value_name = "NAME")]
         netns: PathBuf,
         /// Detach only this interface

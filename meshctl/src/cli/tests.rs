@@ -44,6 +44,14 @@ fn attach_takes_an_identity() {
 }
 
 #[test]
+fn attach_ignores_prefix_lengths() {
+    let line = "meshctl attach /n --ip 10.40.0.7/24 --floating-ip 10.40.0.8/24,10.40.0.9";
+    let Command::Attach(attach) = parse(line).unwrap().command else { panic!("expected attach") };
+    let addresses: Vec<String> = attach.ip.iter().chain(&attach.floating).map(ToString::to_string).collect();
+    assert_eq!(addresses, ["10.40.0.7", "10.40.0.8", "10.40.0.9"]);
+}
+
+#[test]
 fn wrong_usage_is_exit_code_2() {
     for line in [
         "meshctl",
@@ -61,6 +69,8 @@ fn wrong_usage_is_exit_code_2() {
         "meshctl attach /n --interface a/b",
         "meshctl attach /n --ip x",
         "meshctl attach /n --claim",
+        "meshctl token create --ttl 10M",
+        "meshctl pool create y 10.42.0.0",
         "meshctl status -o xml",
         "meshctl status --timeout 0",
         "meshctl dns add web",

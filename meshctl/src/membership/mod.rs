@@ -22,7 +22,7 @@ use ipnet::IpNet;
 use meshwork_api::client::Client;
 use meshwork_api::model::{Lease, Leases, Peer, PeerState, Peers, VersionInfo};
 use meshwork_attach::SANDBOX_PREFIX;
-use meshwork_identity::Secret;
+use meshwork_identity::{Invitation, Secret};
 
 use crate::cli::Global;
 use crate::output::{print, text_to_stdout};
@@ -86,7 +86,7 @@ fn start(global: &Global, client: &Client, paths: &InstallPaths, arguments: &Joi
     }
     if !paths.systemd().exists() {
         text_to_stdout(&format!(
-            "systemd is not running, so no peer was contacted: run `meshd --config {config}`, then `meshctl status --wait`\n"
+            "systemd is not running, so meshd was not started: run `meshd --config {config}`, then `meshctl status --wait`\n"
         ))?;
         return Ok(true);
     }
@@ -143,7 +143,8 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
         Some(file) => store_secret(&read_secret(file)?, &paths.secret())?,
         None if !arguments.address.is_empty() && !paths.secret().exists() => {
             bail!(
-                "cannot join without the mesh secret: pass --secret-file with a copy of a member's {}",
+                "cannot join without the mesh secret: pass --token-file with the output of `meshctl token create`, or \
+                 --secret-file with a copy of a member's {}",
                 paths.secret().display()
             );
         }
@@ -176,6 +177,9 @@ fn read_secret(path: &Path) -> anyhow::Result<Secret> {
     let read = || {
         let mut content = Vec::new();
         File::open(path)?.take(MAX_SECRET_FILE + 1).read_to_end(&mut content)?;
+        if Invitation::is_meant(&String::from_utf8_lossy(&content)) {
+            bail!("the file contains a join token or an invitation; pass it with --token-file");
+        }
         if content.len() as u64 > MAX_SECRET_FILE {
             bail!("the file is larger than {MAX_SECRET_FILE} bytes, but a secret is 64 hex digits");
         }
@@ -365,5 +369,8 @@ mod tests {
             "{written}"
         );
         assert_eq!(fs::read_to_string(paths.secret()).unwrap().trim(), SECRET);
+        let file = directory.path().join("invitation");
+        fs::write(&file, &invitation).unwrap();
+        assert!(read_secret(&file).is_err_and(|error| format!("{error:#}").contains("--token-file")));
     }
 }

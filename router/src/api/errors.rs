@@ -159,6 +159,13 @@ impl ApiError {
             LeaseError::Storage(_) => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
+        let message = match error {
+            // The allocator's remedy is for the mesh's range.
+            LeaseError::RangeExhausted { range, .. } if range.starts_with("pool ") => {
+                format!("{range} is full; detach a pod or create a larger pool")
+            }
+            _ => message,
+        };
         let hint = "see `meshctl ipam` on this node";
         Self::new(status, error.code(), message, hint)
     }
