@@ -26,6 +26,7 @@ mod credentials;
 pub mod daemon;
 pub mod datapath;
 mod dns;
+mod durable_file;
 mod fallback;
 mod floating;
 mod flows;

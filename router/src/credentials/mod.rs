@@ -1,6 +1,6 @@
 //! Join tokens and secrets: the I/O around [`meshwork_credentials`]. A client of the event loop.
 
-pub(crate) mod files;
+mod files;
 mod joiner;
 mod pools;
 mod rotation;

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::local::Local;
 use super::table::Table;
 use crate::config::Config;
-use crate::credentials::files::replace_blocking;
+use crate::durable_file;
 use crate::runtime_files;
 
 const FILE_NAME: &str = "floating";
@@ -101,7 +101,7 @@ impl Files {
     pub(super) fn flush(&mut self, state: &State) {
         if self.writing.as_ref().is_none_or(JoinHandle::is_finished) && std::mem::take(&mut self.is_durable_outdated) {
             let (path, state) = (self.durable.clone(), state.clone());
-            let replace = |path: &Path, state: &State| replace_blocking(path, &frame::encode(state));
+            let replace = |path: &Path, state: &State| durable_file::replace(path, &frame::encode(state));
             self.writing = Some(spawn_blocking(move || write(&path, &state, replace)));
         }
     }

@@ -54,7 +54,10 @@ impl Filters {
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
         let read =
             COUNTERS.into_iter().chain([isolation::COUNTER]).filter_map(|name| Some((name, *counters.get(name)?)));
-        self.drops.lock().unwrap_or_else(PoisonError::into_inner).extend(read);
+        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        // The kernel has this counter only while the node has isolated pods.
+        drops.entry(isolation::COUNTER).or_default();
+        drops.extend(read);
     }
 
     pub(super) fn set_tcp_listener(&mut self, address: Option<SocketAddr>) {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -150,11 +151,21 @@ fn cni_add_during_a_takeover_succeeds_or_is_retryable() {
     let lab = Lab::build("takeovercni").unwrap().hosts(1).up().unwrap();
     let host = lab.host(1);
     let (mut pods, mut refused) = (Vec::new(), 0);
+    let attached = AtomicUsize::new(0);
+    // Takeovers without a pause could interrupt every call.
+    let take_over = |_| {
+        let before = attached.load(Ordering::Relaxed);
+        host.take_over().unwrap();
+        wait_until("an attached pod", || attached.load(Ordering::Relaxed) > before);
+    };
     thread::scope(|scope| {
-        let taking_over = scope.spawn(|| (0..TAKEOVERS).for_each(|_| host.take_over().unwrap()));
+        let taking_over = scope.spawn(|| (0..TAKEOVERS).for_each(take_over));
         while !taking_over.is_finished() {
             match host.pod(&format!("p{}", pods.len() + refused)) {
-                Ok(pod) => pods.push(pod),
+                Ok(pod) => {
+                    pods.push(pod);
+                    attached.store(pods.len(), Ordering::Relaxed);
+                }
                 Err(error) => {
                     assert!(error.to_string().contains("meshd is not re"), "{error}");
                     refused += 1;

@@ -134,7 +134,7 @@ fn a_pool_is_isolated_from_the_pods_of_a_released_node() {
     let attach = |host: &Host, name: &str, flags: &[&str]| {
         let path = host.sandbox(name).netns;
         let namespace = path.file_name().unwrap().to_str().unwrap();
-        assert!(std::process::Command::new("ip").args(["netns", "add", namespace]).status().unwrap().success());
+        assert!(Command::new("ip").args(["netns", "add", namespace]).status().unwrap().success());
         let printed = host.meshctl(&[&["attach", namespace], flags].concat()).unwrap();
         let addresses: Vec<std::net::IpAddr> = printed.split_whitespace().map(|word| word.parse().unwrap()).collect();
         (host.pod_namespace(name).unwrap(), addresses)
