@@ -62,7 +62,7 @@ pub(super) async fn lease(services: &Services, request: LeaseRequest, timeout: D
     loop {
         match services.allocator.lease(request.clone(), timeout.saturating_sub(started.elapsed())).await {
             Err(LeaseError::UnknownPool { .. }) if started.elapsed() < UNKNOWN_POOL_TIMEOUT => {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             Ok(lease) => return check_isolated(services, &request, lease),
             error => return error,

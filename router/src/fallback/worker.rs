@@ -134,7 +134,7 @@ impl Shared {
     async fn open_exchange(&self, targets: Vec<Target>, member: Option<PeerId>) {
         match reach(&self.handshaker.exchange_client, self.proxy.as_ref(), targets, member).await {
             Ok(identified) => {
-                self.report_exchange(ExchangeEvent::TcpSecretMismatch(Box::new(identified.into_exchange())))
+                self.report_exchange(ExchangeEvent::TcpSecretMismatch(Box::new(identified.into_exchange())));
             }
             Err(error) => tracing::debug!(%error, "failed to open a credential exchange over TCP"),
         }

@@ -149,7 +149,7 @@ fn steps(old: &OldNetwork, ranges: &[IpNet]) -> Vec<String> {
         "Cordon, drain, switch, verify and uncordon one node at a time: `kubectl meshwork migrate start [NODE...]`. \
          Repeat it to resume, or undo it with `kubectl meshwork migrate rollback [NODE...]`"
             .to_owned(),
-        format!("Delete {kind} and its leftovers on every node, for good: `kubectl meshwork migrate finish`"),
+        format!("Delete {kind} and its leftovers on every node, permanently: `kubectl meshwork migrate finish`"),
     ]
 }
 

@@ -15,6 +15,8 @@ use meshwork_api::model::{Leases, PathKind, Paths, Status};
 use meshwork_lab::sequenced::{Flow, flow_while};
 use meshwork_lab::{Host, Lab, Ping, Pod, Progress, Takeover, eventually, figure, switching, took_within};
 use meshwork_sys::handover;
+
+use crate::support::wait_until;
 use meshwork_wire::frame;
 
 const DEADLINE: Duration = Duration::from_secs(20);

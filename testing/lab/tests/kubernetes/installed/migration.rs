@@ -101,7 +101,7 @@ fn flannel_is_replaced_under_traffic() {
     assert_eq!(failures(nodes), Vec::<String>::new(), "of {} requests", requests.len());
     let networks = |line: &String| line.split(' ').take(2).map(is_old).collect::<Vec<_>>();
     assert_eq!(requests.iter().map(networks).collect::<BTreeSet<_>>().len(), 4, "each network reached each");
-    figure(&format!("{} requests by Service name, none failed or masqueraded", requests.len()));
+    figure(format!("{} requests by Service name, none failed or masqueraded", requests.len()));
 }
 
 fn is_old(address: &str) -> bool {
