@@ -137,7 +137,11 @@ impl<'a> Machine<'a> {
     #[track_caller]
     pub(super) fn wait_for_leases(&self, names: &[&str]) {
         let poll = || {
-            let mut leased: Vec<_> = self.leases().into_iter().map(|lease| lease.pod.name).collect();
+            // A daemon that has just been started may not be listening yet.
+            let Ok(Leases { leases, .. }) = self.host.get("/v1/pods") else {
+                return Ok(Progress::Missing("meshd does not answer".to_owned()));
+            };
+            let mut leased: Vec<_> = leases.into_iter().map(|lease| lease.pod.name).collect();
             leased.sort();
             Ok(if leased == names { Progress::Done(()) } else { Progress::Missing(format!("{leased:?}")) })
         };
