@@ -1,9 +1,10 @@
 # shellcheck shell=bash disable=SC2016,SC2154 # The guest expands quoted scripts, and `run` sets the addresses.
-# The steps of `make test-vm`, sourced by `run`. A selection must begin with `install join docker`; `nftables` and `reboot` need `policy`.
+# The steps of `make test-vm`, sourced by `run`. A selection must begin with `install join docker`; `nftables` and `reboot` need `policy`,
+# and `reboot` needs `docker_network`.
 # `nftables` also flushes Docker's rules, so `purge` then needs `reboot`.
 
 # shellcheck disable=SC2034
-STEPS=(install forwarding_control join docker forwarding allow_source resolved reload networkd network_manager
+STEPS=(install forwarding_control join docker docker_network forwarding allow_source resolved reload networkd network_manager
     policy nftables firewalld ufw reboot host_firewall_off purge)
 
 # Not run by default: evaluates commands from standard input, such as `guest 'meshctl status'`.
@@ -93,6 +94,23 @@ step_docker() {
     check "Docker's own NAT works" prints lan in_web "nc -w 5 $LAN 80"
     check "Docker's published port works" prints web curl --noproxy '*' -fsS --max-time 10 "http://$GUEST:8080/"
     check "check install passes" guest 'meshctl check install --wait'
+}
+
+# The address of the container on a `meshwork` network.
+readonly SHOP=10.40.0.10
+
+step_docker_network() {
+    check "joining started the driver" guest 'systemctl is-active mesh-docker.socket mesh-docker.service'
+    check "a network is created" guest 'docker network create -d meshwork --subnet 10.40.0.0/24 --opt isolated=false shop'
+    check "it gets the mesh's IPAM" eventually prints meshwork guest 'docker network inspect -f "{{.IPAM.Driver}}" shop'
+    check "a container joins it" guest \
+        "docker run -d --name shop --network shop --ip $SHOP --restart always --stop-signal KILL busybox /bin/busybox httpd -f"
+    check "the other node reaches it" eventually prints web fetch $SHOP
+    check "a stopped Docker is not activated again" guest 'systemctl stop docker; sleep 12; ! systemctl is-active docker'
+    guest 'systemctl start docker; docker start web'
+    check "the container returns with Docker" eventually prints web fetch $SHOP
+    check "the attached container is attached again" eventually prints web fetch "$web4"
+    web_pid=$(guest 'docker inspect -f "{{.State.Pid}}" web')
 }
 
 step_forwarding() {
@@ -211,11 +229,14 @@ step_ufw() {
 }
 
 step_reboot() {
+    # Docker starts first, which the driver's unit normally prevents.
     guest 'mkdir /etc/systemd/system/docker.service.d
+        sed /^After=/d /lib/systemd/system/mesh-docker.service >/etc/systemd/system/mesh-docker.service
         printf "[Unit]\nBefore=meshwork.service\n" >/etc/systemd/system/docker.service.d/order.conf
         systemctl add-wants --quiet multi-user.target docker.service; systemd-run --quiet --on-active=3 systemctl reboot'
     wait_for_boot
     check "the node is healthy without any command" guest 'meshctl status --wait'
+    check "so is the container on the Docker network" eventually prints web fetch $SHOP
     check "a namespace attaches" guest 'docker start web; ip netns add box; meshctl --timeout 120 attach box'
     check "the container attaches" attach_web
     check_traffic "Docker and ufw started before meshd"
@@ -238,6 +259,7 @@ step_host_firewall_off() {
 }
 
 step_purge() {
+    guest 'docker rm --force shop; docker network prune --force' >>"$logs/docker.log"
     check "purging lists the remaining sysctls" prints 'net.ipv4.ip_forward = 1' guest 'dpkg --purge meshwork'
     check "no file remains" guest '! find /run /etc /var/lib -iname "*meshwork*" -o -name "mesh-npc*" | grep .'
     check "no process remains" guest '! pgrep -a mesh'
