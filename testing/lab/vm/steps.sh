@@ -96,19 +96,19 @@ step_docker() {
     check "check install passes" guest 'meshctl check install --wait'
 }
 
-# The address of the container on a `meshwork` network.
-readonly SHOP=10.40.0.10
+# The address of the container on a `meshwork` network. The network is not named shop, because `policy` isolates that namespace.
+readonly STORE=10.40.0.10
 
 step_docker_network() {
     check "joining started the driver" guest 'systemctl is-active mesh-docker.socket mesh-docker.service'
-    check "a network is created" guest 'docker network create -d meshwork --subnet 10.40.0.0/24 --opt isolated=false shop'
-    check "it gets the mesh's IPAM" eventually prints meshwork guest 'docker network inspect -f "{{.IPAM.Driver}}" shop'
+    check "a network is created" guest 'docker network create -d meshwork --subnet 10.40.0.0/24 --opt isolated=false store'
+    check "it gets the mesh's IPAM" eventually prints meshwork guest 'docker network inspect -f "{{.IPAM.Driver}}" store'
     check "a container joins it" guest \
-        "docker run -d --name shop --network shop --ip $SHOP --restart always --stop-signal KILL busybox /bin/busybox httpd -f"
-    check "the other node reaches it" eventually prints web fetch $SHOP
+        "docker run -d --name store --network store --ip $STORE --restart always --stop-signal KILL busybox /bin/busybox httpd -f"
+    check "the other node reaches it" eventually prints web fetch $STORE
     check "a stopped Docker is not activated again" guest 'systemctl stop docker; sleep 12; ! systemctl is-active docker'
     guest 'systemctl start docker; docker start web'
-    check "the container returns with Docker" eventually prints web fetch $SHOP
+    check "the container returns with Docker" eventually prints web fetch $STORE
     check "the attached container is attached again" eventually prints web fetch "$web4"
     web_pid=$(guest 'docker inspect -f "{{.State.Pid}}" web')
 }
@@ -236,7 +236,7 @@ step_reboot() {
         systemctl add-wants --quiet multi-user.target docker.service; systemd-run --quiet --on-active=3 systemctl reboot'
     wait_for_boot
     check "the node is healthy without any command" guest 'meshctl status --wait'
-    check "so is the container on the Docker network" eventually prints web fetch $SHOP
+    check "so is the container on the Docker network" eventually prints web fetch $STORE
     check "a namespace attaches" guest 'docker start web; ip netns add box; meshctl --timeout 120 attach box'
     check "the container attaches" attach_web
     check_traffic "Docker and ufw started before meshd"
@@ -259,7 +259,7 @@ step_host_firewall_off() {
 }
 
 step_purge() {
-    guest 'docker rm --force shop; docker network prune --force' >>"$logs/docker.log"
+    guest 'docker rm --force store; docker network prune --force' >>"$logs/docker.log"
     check "purging lists the remaining sysctls" prints 'net.ipv4.ip_forward = 1' guest 'dpkg --purge meshwork'
     check "no file remains" guest '! find /run /etc /var/lib -iname "*meshwork*" -o -name "mesh-npc*" | grep .'
     check "no process remains" guest '! pgrep -a mesh'
