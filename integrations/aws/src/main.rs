@@ -1,0 +1,3 @@
+//! Keeps AWS VPC route tables in step with the ownership of address blocks.
+
+fn main() {}

@@ -1,0 +1,3 @@
+//! Measures eBPF prototypes against the nftables datapath.
+
+fn main() {}
