@@ -81,7 +81,7 @@ impl Testbed {
         first.meshctl(&["pool", "create", "apart", "--isolated"])?;
         let [client, other, spoofer] = ["client", "other", "spoofer"].map(|name| pod(first, name));
         let (client, other, spoofer, member) = (client?, other?, spoofer?, pool_pod(first, "member")?);
-        spoofer.namespace.exec(["ip", "address", "add", &other.address.to_string(), "dev", "lo"])?;
+        spoofer.namespace.exec(["ip", "address", "add", &other.address.to_string(), "dev", "eth0"])?;
         let paths = lab.hosts().iter().zip(["same node", "VXLAN", "encrypted"]);
         let targets = paths.map(|(host, path)| targets(host, first, path)).collect::<Result<_>>()?;
 

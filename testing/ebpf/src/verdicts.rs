@@ -41,8 +41,8 @@ const CHECKS: [(&str, bool, Check); 18] = [
     ("Twice the limit, to a limited pod", false, |bed, to, _| exceeds_limit(&bed.other, &to.limited)),
     ("Twice the limit, from a limited pod", false, |bed, to, _| exceeds_limit(&to.limited, &bed.other)),
     ("Busy connection after a policy denies it", false, |bed, to, _| survives_denial(bed, to)),
-    ("Out-of-window segment to the server", true, |bed, to, _| stray_segment_arrives(bed, to, false)),
-    ("Out-of-window segment to the client", false, |bed, to, _| stray_segment_arrives(bed, to, true)),
+    ("Every out-of-window segment to the server", true, |bed, to, _| stray_segments_arrive(bed, to, false)),
+    ("Every out-of-window segment to the client", false, |bed, to, _| stray_segments_arrive(bed, to, true)),
     ("Busy connection after the programs detach", true, survives_detaching),
 ];
 
@@ -138,8 +138,9 @@ fn survives_denial(bed: &Testbed, to: &Targets) -> Result<bool> {
     Ok(is_open)
 }
 
-/// Conntrack takes a segment far outside the window for invalid, so policy judges it like a new connection.
-fn stray_segment_arrives(bed: &Testbed, targets: &Targets, is_reply: bool) -> Result<bool> {
+/// Conntrack takes a segment far ahead of the window for invalid, so policy judges it like a new connection. One of the
+/// two sequence numbers is ahead.
+fn stray_segments_arrive(bed: &Testbed, targets: &Targets, is_reply: bool) -> Result<bool> {
     const PAYLOAD: &[u8] = b"out of window!";
     let stream = busy_connection(&bed.client, targets.server.port(ECHO_PORT), TIMEOUT)?;
     let (client, server) = ((&bed.client, stream.local_addr()?), (&targets.server, stream.peer_addr()?));
@@ -147,22 +148,26 @@ fn stray_segment_arrives(bed: &Testbed, targets: &Targets, is_reply: bool) -> Re
     let raw = |pod: &Pod| pod.namespace.run(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
     let (sender, mut receiver) = (raw(sender)??, raw(receiver)??);
     receiver.set_read_timeout(Some(if is_reply { DROP_TIMEOUT } else { TIMEOUT }))?;
-    sender.send_to(&segment(from, to, PAYLOAD)?, &SocketAddr::new(to.ip(), 0).into())?;
-    let mut packet = [0; 200];
-    while let Ok(length) = receiver.read(&mut packet) {
-        if packet[..length].ends_with(PAYLOAD) {
-            return Ok(true);
+    for sequence in [0x01, 0x81] {
+        sender.send_to(&segment(from, to, sequence, PAYLOAD)?, &SocketAddr::new(to.ip(), 0).into())?;
+        let mut packet = [0; 200];
+        loop {
+            match receiver.read(&mut packet) {
+                Ok(length) if packet[..length].ends_with(PAYLOAD) => break,
+                Ok(_) => {}
+                Err(_) => return Ok(false),
+            }
         }
     }
-    Ok(false)
+    Ok(true)
 }
 
-/// An ACK segment with fixed sequence numbers, which are almost certainly outside a connection's window. The payload
-/// must have an even length.
-fn segment(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Result<Vec<u8>> {
+/// An ACK segment whose sequence numbers start with the byte `sequence`. The payload must have an even length.
+fn segment(from: SocketAddr, to: SocketAddr, sequence: u8, payload: &[u8]) -> Result<Vec<u8>> {
     let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.ip(), to.ip()) else { bail!("{from} is not IPv4") };
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
-    let mut segment = [&ports[..], &[1; 8], &[0x50, 0x10, 1, 0, 0, 0, 0, 0], payload].concat();
+    let mut segment =
+        [&ports[..], &[sequence, 1, 1, 1, sequence, 1, 1, 1], &[0x50, 0x10, 1, 0, 0, 0, 0, 0], payload].concat();
     let covered = [&source.octets()[..], &destination.octets(), &[0, 6, 0, segment.len() as u8], &segment].concat();
     let sum: u32 = covered.chunks_exact(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
     segment[16..18].copy_from_slice(&(!((sum % 0xffff) as u16)).to_be_bytes());
