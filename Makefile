@@ -101,6 +101,8 @@ test-k8s: test-build
 # Runs upstream's network test suites on that cluster, or resumes a run; see docs/development/conformance.md. Not part of CI.
 CONFORMANCE ?=
 conformance: export MESHWORK_CONFORMANCE = $(CONFORMANCE)
+# PROXY=meshwork removes kube-proxy and enables the service proxy.
+conformance: export MESHWORK_CONFORMANCE_PROXY = $(PROXY)
 conformance: test-build
 	@scripts/setup conformance
 	mkdir -p .cache/conformance
@@ -195,6 +197,15 @@ bench-watches:
 	scripts/build dev $(TEST_BIN)
 	earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries)) && export MESHWORK_EARLIER="$$earlier" && \
 		MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo test --locked -p meshwork-lab --bench watches
+
+# Compares the service proxy with kube-proxy's nftables mode at SERVICES Services. PROFILE=dev uses debug binaries.
+SERVICES ?= 10000
+.PHONY: bench-services
+bench-services:
+	@scripts/setup build apiserver
+	scripts/build $(PROFILE) $(TARGET)/bench-bin
+	MESHWORK_BENCH_SERVICES=$(SERVICES) MESHWORK_BIN=$(abspath $(TARGET)/bench-bin) $(TEST_RUNNER) \
+		cargo test --locked --workspace --bench services
 
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build

@@ -82,7 +82,7 @@ rules:
 - { apiGroups: [apps], resources: [statefulsets], verbs: [get] }
 # Identify the cluster by this namespace's UID.
 - { apiGroups: [""], resources: [namespaces], resourceNames: [kube-system], verbs: [get] }
-# Serve cluster DNS, and read the annotations of Namespaces.
+# Serve cluster DNS, run the service proxy, and read the annotations of Namespaces.
 - { apiGroups: [""], resources: [namespaces, services], verbs: [list, watch] }
 - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
 # Read ServiceExports and update their status.

@@ -51,6 +51,17 @@ tcpFallback:
   # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT. It also applies to `join`.
   proxySecret: ""
 
+# Implement Services in place of kube-proxy; see docs/guides/service-proxy.md.
+serviceProxy:
+  enabled: false
+  # Required with `enabled`: where nodes reach the API server without the `kubernetes` Service, as HOST:PORT or as the URL
+  # that `kubectl cluster-info` prints.
+  apiServer: ""
+  # Serve node ports on the host's addresses in these CIDRs, instead of on the addresses of the Node object.
+  nodePortAddresses: []
+  # The port of /healthz for load balancers. 0 disables it.
+  healthPort: 10256
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 

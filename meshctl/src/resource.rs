@@ -9,7 +9,7 @@ use meshwork_api::model::{
     ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast, PathsReport,
     PeerState, Peers, RouteState, Status, SubnetRoutes,
 };
-use meshwork_api::service::Services;
+use meshwork_api::service_proxy::ServicesReport;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -123,11 +123,12 @@ impl Resource for Ipam {
     }
 }
 
-impl Resource for Services {
-    const ROUTE: &str = "/v1/services";
+impl Resource for ServicesReport {
+    const ROUTE: &str = "/v1/services?proxy";
 
     fn awaited(&self) -> Option<String> {
-        let is_empty = self.services.iter().all(|service| service.endpoints.is_empty());
+        let is_empty = self.exported.services.iter().all(|service| service.endpoints.is_empty())
+            && self.frontends.iter().all(|frontend| frontend.backend_count == 0);
         is_empty.then(|| "a service with an endpoint".to_owned())
     }
 }

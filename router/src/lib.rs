@@ -14,6 +14,8 @@
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
+//! `service_proxy` replaces kube-proxy, on its own threads.
+//!
 //! [`api`], [`tasks`], `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
@@ -46,6 +48,7 @@ mod pools;
 mod random;
 mod rpc;
 mod runtime_files;
+mod service_proxy;
 pub mod services;
 mod store;
 mod subnets;
@@ -69,6 +72,8 @@ pub use health::firewall::explain_firewall_listing;
 pub use pools::fuzzing::{parse_pool_input, pool_input_seeds};
 #[doc(hidden)]
 pub use rpc::message::reencode as reencode_rpc_message;
+#[doc(hidden)]
+pub use service_proxy::fuzzing::plan_service_objects;
 #[doc(hidden)]
 pub use subnets::fuzzing::plan_subnet_advertisement;
 #[doc(hidden)]

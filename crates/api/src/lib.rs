@@ -23,6 +23,7 @@ mod openapi;
 pub mod policy;
 pub mod rotation;
 pub mod service;
+pub mod service_proxy;
 #[cfg(feature = "listen")]
 pub mod socket;
 pub mod trace;

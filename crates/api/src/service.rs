@@ -9,7 +9,7 @@ pub use crate::compat::service::*;
 #[cfg(test)]
 use crate::openapi::schema;
 
-/// `GET /v1/services`
+/// The exported services in `GET /v1/services`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Services {

@@ -11,6 +11,12 @@ pub(crate) fn set_receive_buffer(socket: impl AsFd, bytes: usize) -> io::Result<
     Ok(forced.or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, bytes))?)
 }
 
+/// Sets the send buffer size, which the kernel doubles. Without `CAP_NET_ADMIN` it is capped at `net.core.wmem_max`.
+pub(crate) fn set_send_buffer(socket: impl AsFd, bytes: usize) -> io::Result<()> {
+    let forced = sockopt::set_socket_send_buffer_size_force(&socket, bytes);
+    Ok(forced.or_else(|_| sockopt::set_socket_send_buffer_size(&socket, bytes))?)
+}
+
 /// The number of messages that the kernel has discarded because the receive buffer was full.
 pub(crate) fn dropped_messages(socket: impl AsFd) -> io::Result<u32> {
     const DROPS: usize = libc::SK_MEMINFO_DROPS as usize;

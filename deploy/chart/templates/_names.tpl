@@ -21,3 +21,25 @@ securityContext: { seLinuxOptions: { type: spc_t, level: s0 } }
 
 {{- define "daemon-port" -}}{{ .Values.metrics.daemonPort | default 6782 }}{{- end -}}
 {{- define "policy-port" -}}{{ .Values.metrics.policyPort | default 6781 }}{{- end -}}
+
+{{- /* Variables that replace the address of the `kubernetes` Service, for each container that uses the API server. */ -}}
+{{- define "api-server-env" -}}
+{{- $proxy := .Values.serviceProxy | default dict -}}
+{{- $given := $proxy.apiServer | default "" | toString | trim -}}
+{{- $remedy := "set serviceProxy.apiServer to HOST:PORT, [IPV6]:PORT or the https URL that `kubectl cluster-info` prints" -}}
+{{- if $given -}}
+{{- $pattern := `^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})$` -}}
+{{- $address := $given | trimPrefix "https://" | trimSuffix "/" -}}
+{{- if and (hasPrefix "https://" $given) (not (regexMatch `:[0-9]+$` $address)) -}}
+{{- $address = printf "%s:443" $address -}}
+{{- end -}}
+{{- $port := regexReplaceAll $pattern $address "${2}" | atoi -}}
+{{- if or (not (regexMatch $pattern $address)) (lt $port 1) (gt $port 65535) -}}
+{{- fail (printf "invalid API server address %q: %s" $given $remedy) -}}
+{{- end -}}
+- { name: KUBERNETES_SERVICE_HOST, value: {{ regexReplaceAll $pattern $address "${1}" | trimAll "[]" | quote }} }
+- { name: KUBERNETES_SERVICE_PORT, value: {{ quote $port }} }
+{{- else if $proxy.enabled -}}
+{{- fail (printf "without kube-proxy, the kubernetes Service works only after meshd has started: %s" $remedy) -}}
+{{- end -}}
+{{- end -}}

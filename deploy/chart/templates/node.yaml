@@ -30,6 +30,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
@@ -68,6 +69,7 @@ spec:
         command: [/bin/meshd, --takeover=if-any]
         envFrom: [{ configMapRef: { name: meshwork } }]
         env:
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_CONFIG, value: /run/meshwork/node.toml }
@@ -89,6 +91,15 @@ spec:
         {{- end }}
         {{- with (.Values.tcpFallback).proxySecret }}
         - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+        {{- end }}
+        {{- if (.Values.serviceProxy).enabled }}
+        - { name: MESHD_SERVICE_PROXY, value: "true" }
+        {{- with .Values.serviceProxy.nodePortAddresses }}
+        - { name: MESHD_NODE_PORT_ADDRESS, value: {{ join "," . | quote }} }
+        {{- end }}
+        {{- if hasKey .Values.serviceProxy "healthPort" }}
+        - { name: MESHD_SERVICE_PROXY_HEALTH_PORT, value: {{ quote .Values.serviceProxy.healthPort }} }
+        {{- end }}
         {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
@@ -152,6 +163,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }

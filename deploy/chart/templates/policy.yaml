@@ -30,6 +30,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_NPC_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_NPC_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         {{- if ne (include "policy-port" .) "6781" }}
         - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }

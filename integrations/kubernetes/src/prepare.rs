@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Namespace, Node, Secret as SecretObject};
+use k8s_openapi::api::core::v1::{Namespace, Node, Secret as SecretObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
@@ -252,16 +252,18 @@ async fn unusual_api_port(client: Client) -> Result<Option<u16>, ClusterError> {
 /// The Service CIDRs, or only the API server's Service IP on versions without ServiceCIDR objects.
 async fn service_ranges(client: Client) -> Result<Vec<String>, ClusterError> {
     // Untyped, because the server accepts status conditions that the typed form rejects.
-    let ranges = Api::<DynamicObject>::all_with(client, &ApiResource::erase::<ServiceCIDR>(&()));
+    let ranges = Api::<DynamicObject>::all_with(client.clone(), &ApiResource::erase::<ServiceCIDR>(&()));
     let cidrs = |range: &DynamicObject| Vec::<String>::deserialize(&range.data["spec"]["cidrs"]).unwrap_or_default();
     match ranges.list(&ListParams::default()).await {
         Ok(list) => Ok(list.iter().flat_map(cidrs).collect()),
         Err(error) if has_code(&error, 404) => {
-            let server = std::env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|host| host.parse::<IpAddr>().ok());
-            Ok(server
-                .into_iter()
-                .map(|address| format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 }))
-                .collect())
+            // Not `KUBERNETES_SERVICE_HOST`, which names the server itself in a cluster without kube-proxy.
+            let services =
+                Api::<DynamicObject>::namespaced_with(client, "default", &ApiResource::erase::<Service>(&()));
+            let list = services.list(&ListParams::default().fields("metadata.name=kubernetes")).await;
+            let list = list.map_err(ClusterError::request("list the Service kubernetes"))?;
+            let addresses = list.iter().flat_map(|service| IpAddr::deserialize(&service.data["spec"]["clusterIP"]));
+            Ok(addresses.map(|address| IpNet::from(address).to_string()).collect())
         }
         Err(error) => Err(ClusterError::request("list ServiceCIDRs")(error)),
     }

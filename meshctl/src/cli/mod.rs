@@ -287,7 +287,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<PolicyCommand>,
     },
-    /// List exported services and their endpoints
+    /// List exported services, the service proxy's frontends, and their endpoints
     Services,
     /// Export a service to the mesh, or remove an export
     Service {

@@ -3,11 +3,46 @@
 use std::net::{IpAddr, SocketAddr};
 
 use meshwork_api::service::{Services, SharedEndpoint, SharedPort, SharedService};
+use meshwork_api::service_proxy::{ProxyFrontend, ServicesReport};
 
 use super::{Width, columns, list};
 
+/// The exported services, and then the service proxy's frontends if it has any.
+pub(crate) fn services(report: &ServicesReport, width: Width) -> String {
+    if report.frontends.is_empty() {
+        return exported(&report.exported, width);
+    }
+    let mut text =
+        if report.exported.services.is_empty() { String::new() } else { exported(&report.exported, width) + "\n" };
+    text += &columns(["SERVICE", "TYPE", "FRONTEND", "OPTIONS", "ENDPOINTS"], report.frontends.iter().map(frontend));
+    if report.unlisted_frontends > 0 {
+        text += &format!("and {} more frontends\n", report.unlisted_frontends);
+    }
+    text
+}
+
+fn frontend(frontend: &ProxyFrontend) -> [String; 5] {
+    let options = [
+        frontend.local_backend_count.map(|count| format!("{count} local")),
+        frontend.affinity_s.map(|seconds| format!("affinity {seconds}s")),
+        frontend.source_range_count.map(|count| format!("{count} source ranges")),
+    ];
+    let endpoints = match frontend.backend_count.saturating_sub(frontend.backends.len()) {
+        0 if frontend.backends.is_empty() => "none".to_owned(),
+        0 => list(&frontend.backends),
+        more => format!("{} and {more} more", list(&frontend.backends)),
+    };
+    [
+        format!("{}.{}", frontend.name, frontend.namespace),
+        frontend.kind.clone(),
+        format!("{}/{}", frontend.address, frontend.protocol),
+        list(options.into_iter().flatten()),
+        endpoints,
+    ]
+}
+
 /// One line per endpoint, followed by conflicts between clusters.
-pub(crate) fn services(response: &Services, width: Width) -> String {
+fn exported(response: &Services, width: Width) -> String {
     let rows = response.services.iter().flat_map(|service| rows(service, width));
     let mut table = columns(["SERVICE", "ADDRESS", "PORTS", "CLUSTER", "NODE", "ENDPOINT", "USED"], rows);
     for service in &response.services {
@@ -83,7 +118,7 @@ mod tests {
             conflicts: vec!["cluster west: port http 81/tcp conflicts with the older http 80/tcp".to_owned()],
         };
         let idle = SharedService { name: "idle".to_owned(), endpoints: vec![], conflicts: vec![], ..web.clone() };
-        let response = Services { api: 1, services: vec![idle, web] };
+        let response = ServicesReport::from(Services { api: 1, services: vec![idle, web] });
         insta::assert_snapshot!(services(&response, Width::Normal));
         assert!(services(&response, Width::Wide).contains("240.64.0.1, fd4d:6573:6873::1"));
     }

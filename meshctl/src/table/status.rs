@@ -27,6 +27,12 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
+    if let Some(proxy) = &report.service_proxy {
+        text.service("proxy");
+        text.line("Status", if proxy.synced { "ready" } else { "waiting for the API server" });
+        let counts = format!("{} ({} frontends, {} backends)", proxy.services, proxy.frontends, proxy.backends);
+        text.line("Services", counts);
+    }
     text.0
 }
 

@@ -9,6 +9,7 @@ use super::connectivity::ConnectivityTests;
 use super::errors::ApiError;
 use crate::credentials::Credentials;
 use crate::flows::Collector;
+use crate::service_proxy::ServiceProxy;
 use crate::trace;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
@@ -18,6 +19,7 @@ pub(crate) struct Context {
     pub(super) connectivity_tests: ConnectivityTests,
     pub(super) trace: trace::Agent,
     pub(crate) flows: Collector,
+    pub(crate) service_proxy: Option<ServiceProxy>,
     /// `None` only under [`super::serve`].
     credentials: Option<Arc<Credentials>>,
 }
@@ -26,7 +28,14 @@ impl Context {
     pub(crate) fn new(services: Services, credentials: Option<Arc<Credentials>>) -> Self {
         let trace = trace::Agent::new(services.node.clone(), services.dns.clone(), services.policy_controller.clone());
         let flows = Collector::start(services.node.clone(), &services.policy_controller);
-        Self { services, connectivity_tests: ConnectivityTests::default(), flows, trace, credentials }
+        Self {
+            services,
+            connectivity_tests: ConnectivityTests::default(),
+            flows,
+            trace,
+            service_proxy: None,
+            credentials,
+        }
     }
 
     pub(super) fn credentials(&self) -> Result<&Credentials, ApiError> {

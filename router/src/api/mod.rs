@@ -22,6 +22,7 @@ mod pools;
 mod remote;
 mod rotation;
 mod routes;
+mod service_proxy_metrics;
 mod services;
 mod slots;
 mod streams;

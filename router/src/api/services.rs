@@ -1,14 +1,16 @@
 //! Service routes: list, export and withdraw.
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use meshwork_api::model::Done;
-use meshwork_api::service::{HostExport, HostExported, ServiceExports, Services as SharedServices};
+use meshwork_api::service::{HostExport, HostExported, ServiceExports};
+use meshwork_api::service_proxy::ServicesReport;
 use meshwork_dns::zones::services::DOMAIN;
+use serde::Deserialize;
 
-use super::Services;
 use super::errors::{ApiError, Body, Reply};
+use super::{Context, Services};
 use crate::node::{ExportError, HOST};
 use crate::store::Update;
 
@@ -32,8 +34,18 @@ impl From<ExportError> for ApiError {
     }
 }
 
-pub(super) async fn list(State(services): State<Services>) -> Reply<SharedServices> {
-    Ok(Json(services.node.shared_services().await?))
+/// The frontends are listed only on request, because `mesh-cluster` polls this route.
+#[derive(Debug, Deserialize)]
+pub(super) struct ListQuery {
+    proxy: Option<String>,
+}
+
+pub(super) async fn list(State(context): State<Context>, Query(query): Query<ListQuery>) -> Reply<ServicesReport> {
+    let mut report = ServicesReport::from(context.services.node.shared_services().await?);
+    if let Some(proxy) = query.proxy.and(context.service_proxy) {
+        (report.frontends, report.unlisted_frontends) = proxy.frontends().await;
+    }
+    Ok(Json(report))
 }
 
 pub(super) async fn export(State(services): State<Services>, Body(request): Body<ServiceExports>) -> Reply<Done> {

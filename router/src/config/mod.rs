@@ -16,6 +16,7 @@ mod proxy;
 mod recovery;
 mod resolve;
 mod ring_start;
+mod service_proxy;
 mod subnet_routes;
 mod tcp_fallback;
 
@@ -37,6 +38,7 @@ pub use pods::PodSettings;
 pub(crate) use proxy::Proxy;
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
+pub(crate) use service_proxy::{ServiceProxyConfig, ServiceProxySettings};
 #[doc(hidden)]
 pub use subnet_routes::canonical_accept_rule;
 pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, SubnetSettings};

@@ -44,8 +44,8 @@ use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
 use crate::config::{
-    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart, Settings,
-    Takeover, meaningless_variables,
+    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart,
+    ServiceProxyConfig, Settings, Takeover, meaningless_variables,
 };
 use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
@@ -61,6 +61,7 @@ use crate::log::LogFilter;
 use crate::node::{self, Ended, FatalError, NodeHandle, Parts};
 use crate::peering::control::{ControlEndpoint, ControlQueue, LinkEvent, QueueSink, Run};
 use crate::policy::PolicyGate;
+use crate::service_proxy::ServiceProxy;
 use crate::takeover::{Predecessor, TakeoverError, TakeoverQueue, TakeoverServer, notify_service_manager};
 use crate::tasks::{heap, multicast_policy, sandboxes};
 
@@ -84,6 +85,7 @@ pub fn main(flags: Flags) -> Result<(), StartError> {
 pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }: Settings) -> Result<(), StartError> {
     host.validate()?;
     let is_idle = flags.idle;
+    let api_server = meshwork_kubernetes::Server::find(flags.kubeconfig.as_deref());
     let mut config = flags.resolve(&host_name())?;
     host.migration.apply(&mut config)?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
@@ -94,12 +96,14 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     let variables =
         env::vars_os().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| name.into_string().ok());
     config.meaningless = meaningless_variables(variables);
+    let proxy = host.service_proxy.resolve(api_server, &config)?;
     if config.check {
         return tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(preflight::check(&config));
     }
     require_capabilities()?;
     if config.purge {
         purge_everything()?;
+        ServiceProxy::remove_files(&config);
         leftovers::remove_runtime_files(&config.socket);
         leftovers::remove_caches(&config.socket, &config.state_dir);
         leftovers::report_sysctls();
@@ -113,7 +117,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), log))
+    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), proxy, log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -174,6 +178,7 @@ struct Ports {
 async fn run(
     config: Config,
     settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
+    proxy: Option<ServiceProxyConfig>,
     log: LogFilter,
 ) -> Result<(), StartError> {
     let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
@@ -216,9 +221,11 @@ async fn run(
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
     let reload = secrets::reload(Arc::clone(&config), signals.hangup, node.clone(), credentials.rotator());
     supervisor::spawn("secret reloader", reload);
+    let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
     let streams = StreamSlots::default();
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
-    let context = Context::new(services, Some(credentials));
+    let mut context = Context::new(services, Some(credentials));
+    context.service_proxy = service_proxy;
     let servers = Servers::start(ports.api, ports.metrics, context, listener_state);
     let (mtu, workers) = (parts.mtu, parts.tunnel.workers());
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");

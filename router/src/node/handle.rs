@@ -12,6 +12,7 @@ use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::service_proxy::ProxySummary;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
@@ -145,7 +146,9 @@ impl NodeHandle {
             find_node(&node.mesh, &name).map(|id| node.mesh.peer_name(id));
 
         fn status() -> model::Status = node.status();
-        fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
+        fn readiness() -> (model::Status, bool) =
+            (node.status(), node.blocks_rollout() || node.health.service_proxy.blocks_rollout);
+        fn service_proxy() -> Option<ProxySummary> = node.health.service_proxy.summary.clone();
         fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths_report(), node.names_counted(), node.work());
         fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();

@@ -3,6 +3,7 @@
 use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
+use meshwork_api::service_proxy::ProxySummary;
 
 use super::log::{EventLog, truncated};
 
@@ -22,6 +23,15 @@ pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
+    ServiceProxy(ProxyHealth),
+}
+
+/// The state of the service proxy. The default stands for one that is off.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ProxyHealth {
+    pub(crate) summary: Option<ProxySummary>,
+    pub(crate) faults: Vec<String>,
+    pub(crate) blocks_rollout: bool,
 }
 
 #[derive(Default)]
@@ -31,6 +41,7 @@ pub(crate) struct Health {
     blocked_port: Option<String>,
     egress_fault: Option<String>,
     controller_fault: Option<String>,
+    pub(crate) service_proxy: ProxyHealth,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_reasons: Option<Vec<String>>,
@@ -44,11 +55,13 @@ impl Health {
             }
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
+            Measurement::ServiceProxy(health) => self.service_proxy = health,
         }
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
+        let failed = failed.chain(&self.service_proxy.faults);
         failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault).cloned()
     }
 

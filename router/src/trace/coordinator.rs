@@ -10,6 +10,7 @@ use meshwork_api::trace::{
 };
 use meshwork_dns::Dns;
 use meshwork_wire::PeerId;
+use meshwork_wire::service::protocol_number;
 
 use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
 use super::flow::Flow;
@@ -22,6 +23,8 @@ use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
 use crate::node::{NodeGone, NodeHandle};
 use crate::rpc::{Method, RpcError};
+use crate::service_proxy::ServiceProxy;
+use crate::services::Frontend;
 
 const MAX_NAME_BYTES: usize = 512;
 
@@ -64,6 +67,7 @@ enum Payload {
 pub(crate) async fn run(
     node: &NodeHandle,
     dns: Option<&Dns>,
+    proxy: Option<&ServiceProxy>,
     request: &TraceRequest,
 ) -> Result<TraceReport, TraceError> {
     let (protocol, limit) = validate(request).map_err(|reason| TraceError::Invalid(reason.to_owned()))?;
@@ -81,7 +85,8 @@ pub(crate) async fn run(
         None => false,
     };
     let destination = directory.destination(&request.destination, is_cluster_service)?;
-    let mut trace = Trace { node, directory, source, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
+    let mut trace =
+        Trace { node, proxy, directory, source, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
     match trace.run(request, protocol, destination).await {
         Ok(()) => {}
         Err(Abort::Step(step)) => trace.steps.push(*step),
@@ -115,6 +120,7 @@ fn validate(request: &TraceRequest) -> Result<(Protocol, Duration), &'static str
 
 struct Trace<'a> {
     node: &'a NodeHandle,
+    proxy: Option<&'a ServiceProxy>,
     directory: Directory,
     source: Endpoint,
     limit: Duration,
@@ -276,7 +282,10 @@ impl Trace<'_> {
             return Err(Abort::Invalid(format!("the size must be {min} to {mtu} bytes for this source and protocol")));
         }
         let at_source = self.send(&session, Probe { size, is_scout: true, is_reverse_query }).await?;
-        let (source, service) = (self.source.clone(), self.directory.service(server.ip()));
+        let (source, mut service) = (self.source.clone(), self.directory.service(server.ip()));
+        if let (None, Some(proxy), Some(protocol)) = (&service, self.proxy, protocol_number(protocol.name())) {
+            service = proxy.service_at(Frontend { address: server.ip(), protocol, port: server.port() }).await;
+        }
         let mut evidence = Evidence {
             flow,
             size,

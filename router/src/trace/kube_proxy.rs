@@ -1,22 +1,25 @@
-//! Explains drops in kube-proxy's chains. kube-proxy overwrites edits to them, so no remedy suggests one. No I/O.
+//! Explains drops in the chains of kube-proxy and of the service proxy. Both overwrite edits to them, so no remedy suggests
+//! one. No I/O.
 
 use std::net::IpAddr;
 
 use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStep as Step};
 
-/// The table of the nftables mode.
-const TABLE: &str = "kube-proxy";
+use crate::datapath::kernel::PROXY_TABLE;
+use crate::datapath::kernel::balancer::{REFUSE, SOURCE_RANGES};
+use crate::service_proxy::chains;
+use crate::service_proxy::kube_proxy::TABLE;
 
-/// The IPVS mode assigns every Service address to this interface.
-pub(super) const IPVS_LINK: &str = "kube-ipvs0";
+/// The end of a step about a `Local` traffic policy.
+pub(super) const ON_THIS_NODE: &str = " on this node";
 
-/// `None` if the chain is not kube-proxy's. Chain names decide, because `rule` is empty or lacks its comment if the
+/// `None` if the chain is not a proxy's. Chain names decide, because `rule` is empty or lacks its comment if the
 /// node cannot list it.
 pub(super) fn explain(table: &str, chain: &str, rule: &str, address: IpAddr) -> Option<Step> {
     let step = |detail: String| Step::ok(Stage::Service, "", detail);
     let drops = rule.split(' ').any(|word| word.eq_ignore_ascii_case("drop"));
     let no_local_endpoints = || {
-        step(format!("the Service address {address} has a Local traffic policy and no ready endpoint on this node"))
+        step(format!("the Service address {address} has a Local traffic policy and no ready endpoint{ON_THIS_NODE}"))
             .failed(
                 Cause::NoEndpoints,
                 "run one of the Service's pods on that node, or set its internalTrafficPolicy or externalTrafficPolicy \
@@ -34,6 +37,12 @@ pub(super) fn explain(table: &str, chain: &str, rule: &str, address: IpAddr) -> 
     };
     let ports = "compare the address, port and protocol with `kubectl get services --all-namespaces`";
     Some(match (table, chain) {
+        (PROXY_TABLE, REFUSE) => no_endpoints(address),
+        (PROXY_TABLE, chains::NO_LOCAL_ENDPOINTS) => no_local_endpoints(),
+        (PROXY_TABLE, _) if chain.starts_with(SOURCE_RANGES) => source_ranges(),
+        (PROXY_TABLE, chains::UNALLOCATED) => {
+            step(format!("no Service has the address {address}")).failed(Cause::NoEndpoints, ports)
+        }
         (TABLE, "service-endpoints-check" | "nodeport-endpoints-check") => no_local_endpoints(),
         (_, "KUBE-SERVICES" | "KUBE-EXTERNAL-SERVICES") if drops => no_local_endpoints(),
         (TABLE, "reject-chain") | (_, "KUBE-SERVICES" | "KUBE-EXTERNAL-SERVICES") => no_endpoints(address),

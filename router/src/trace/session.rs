@@ -14,11 +14,11 @@ use meshwork_sys::{Error, Result, sysctl};
 use super::fault::{self, Circumstances};
 use super::flow::{Flow, Kind};
 use super::journey::{Journey, Recorder};
-use super::kube_proxy::IPVS_LINK;
 use super::protocol::{Leg, Observation, Probe};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::firewall::{Culprit, Hook, Interface, Transit};
 use crate::health::packet::{Packet, Phase, Protocol};
+use crate::service_proxy::kube_proxy::IPVS_LINK;
 
 const TABLE_NAME: &str = "meshwork-trace";
 const TTL: u8 = 64;

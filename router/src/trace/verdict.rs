@@ -8,6 +8,7 @@ use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStatus,
 
 use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
+use super::kube_proxy::ON_THIS_NODE;
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
 use crate::health::packet::Protocol;
 use crate::rpc::RpcError;
@@ -20,7 +21,7 @@ pub(super) struct Evidence {
     pub(super) mtu: u16,
     pub(super) source: Endpoint,
     pub(super) at_source: Observation,
-    /// The exported Service that the probe was addressed to.
+    /// The exported or proxied Service that the probe was addressed to.
     pub(super) service: Option<String>,
     /// Who has the destination address after translation.
     pub(super) target: Option<Endpoint>,
@@ -126,8 +127,9 @@ impl Evidence {
         }
         passed(request, node, false).map_err(|mut step| {
             if step.cause == Some(Cause::NoEndpoints) && self.service.is_some() {
-                step.detail =
-                    format!("{service} has no ready endpoint for {} to {to}", flow.protocol.name().to_uppercase());
+                let place = if step.detail.ends_with(ON_THIS_NODE) { ON_THIS_NODE } else { "" };
+                let protocol = flow.protocol.name().to_uppercase();
+                step.detail = format!("{service} has no ready endpoint{place} for {protocol} to {to}");
             }
             step
         })?;

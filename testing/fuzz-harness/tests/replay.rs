@@ -89,6 +89,7 @@ targets!(
     dns_answers,
     host_firewall,
     conntrack,
+    services,
     netlink,
     trace,
     counters,

@@ -31,6 +31,9 @@ pub struct StatusReport {
     /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
     #[serde(default)]
     pub policy_controller: Option<bool>,
+    /// The service proxy; absent if it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_proxy: Option<crate::service_proxy::ProxySummary>,
 }
 
 impl From<Status> for StatusReport {
@@ -43,6 +46,7 @@ impl From<Status> for StatusReport {
             tcp_fallback: None,
             key_ids: Vec::new(),
             policy_controller: None,
+            service_proxy: None,
         }
     }
 }

@@ -95,7 +95,9 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/dns/remove", "Remove static records")
         .body::<dns::DnsRecordChange>()
         .returns::<dns::DnsRecordChange>();
-    api.get("/v1/services", "List exported services").returns::<service::Services>();
+    api.get("/v1/services", "List exported services")
+        .optional("proxy", "Also list the frontends of the service proxy: `?proxy`")
+        .returns::<crate::service_proxy::ServicesReport>();
     api.post("/v1/services/offer", "Replace all exports of one source")
         .body::<service::ServiceExports>()
         .returns::<model::Done>();

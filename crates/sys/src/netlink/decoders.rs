@@ -5,8 +5,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
 use super::{
-    accounting, address, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table, trace,
-    watch,
+    accounting, address, batch, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table,
+    trace, watch,
 };
 
 /// Parses a datagram as every reply type and counts the values.
@@ -36,9 +36,10 @@ pub fn notices(datagram: &[u8]) -> usize {
     watch::notices(datagram)
 }
 
-/// Parses a counter dump and counts the entries.
+/// Parses a dump of counters or of a map, and counts the counters.
 #[must_use]
 pub fn counters(datagram: &[u8]) -> usize {
+    std::hint::black_box(batch::entries(datagram));
     firewall::counters(datagram)
 }
 

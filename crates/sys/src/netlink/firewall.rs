@@ -35,6 +35,8 @@ const COUNTER_PACKETS: u16 = 2;
 /// Maximum attempts at a dump that concurrent changes interrupt.
 const MAX_DUMP_ATTEMPTS: usize = 20;
 
+const READ_GENERATION: &str = "read the nftables generation";
+
 /// The address family of an nftables table (`NFPROTO_*`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -74,10 +76,14 @@ pub fn firewall_table(family: TableFamily, name: &str) -> Result<Option<Firewall
 
 /// The ruleset generation, which every nftables transaction increments.
 pub fn firewall_generation() -> Result<u32> {
-    const OPERATION: &str = "read the nftables generation";
-    let answer = send_request(OPERATION, GET_GENERATION, 0, &[])?.next()?;
+    generation(&mut NetfilterSocket::open(READ_GENERATION)?)
+}
+
+pub(super) fn generation(socket: &mut NetfilterSocket) -> Result<u32> {
+    socket.send_request(Subsystem::Firewall.message(GET_GENERATION), [TableFamily::Inet as u8, 0, 0, 0], 0, &[])?;
+    let answer = socket.next()?;
     let number = Message::all(&answer).find_map(|message| message.generation());
-    number.ok_or_else(|| Error::Malformed { operation: OPERATION.into(), reason: "missing generation ID".into() })
+    number.ok_or_else(|| Error::Malformed { operation: READ_GENERATION.into(), reason: "missing generation ID".into() })
 }
 
 /// Packet counts of the named counters in an `inet` table. Fails with [`Error::is_not_found`] if the table is absent.

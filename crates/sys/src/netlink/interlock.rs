@@ -153,6 +153,6 @@ fn any_bit(mask: u32) -> Vec<u8> {
     [expression("bitwise", &and), compare(libc::NFT_CMP_NEQ, &zero)].concat()
 }
 
-fn verdict(code: i32) -> Vec<u8> {
+pub(super) fn verdict(code: i32) -> Vec<u8> {
     expression("immediate", &[Argument::Number(libc::NFT_REG_VERDICT), Argument::Verdict(code)])
 }

@@ -6,6 +6,7 @@
 
 mod accounting;
 mod address;
+mod batch;
 mod connections;
 #[doc(hidden)]
 pub mod decoders;
@@ -22,6 +23,7 @@ mod redirect;
 mod route;
 mod rule;
 mod socket;
+mod statement;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -36,6 +38,7 @@ use netlink_packet_route::AddressFamily;
 
 pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
 pub use address::InterfaceAddress;
+pub use batch::{Batch, Committer, Element, Tuple, ValueType, has_chain, has_set, visit_map};
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
 pub use firewall::{FirewallTable, TableFamily, firewall_counters, firewall_generation, firewall_table};
 pub use flow_rule::{FlowAction, FlowRule};
@@ -48,6 +51,7 @@ pub use nexthop::Nexthop;
 pub use route::{Route, RouteFilter, RouteKind, RouteMtu};
 pub use rule::Rule;
 pub use socket::Netlink;
+pub use statement::{Field, Statement};
 pub use table::{LOCAL_TABLE, MAIN_TABLE, TableRoute};
 pub use trace::{Checkpoint, Hook, PacketPattern, PacketTracer, TraceEvent, TraceRecord};
 pub use transactions::Transactions;

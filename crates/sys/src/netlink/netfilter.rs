@@ -6,6 +6,7 @@ use netlink_packet_core::{NLM_F_DUMP_INTR, NLM_F_REQUEST, NlasIterator};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
+use crate::sockopt::set_send_buffer;
 use crate::{Error, Result};
 
 /// `NLA_TYPE_MASK` and `NLA_F_NESTED`.
@@ -65,10 +66,19 @@ impl NetfilterSocket {
 
     /// Sends nftables requests, each with `NLM_F_ACK`, as one transaction.
     pub(super) fn transact(&mut self, requests: &[Vec<u8>]) -> Result<()> {
+        self.send_batch(&requests.concat())?;
+        requests.iter().try_for_each(|_| self.next().map(drop))
+    }
+
+    /// Sends nftables requests as one transaction, which has to fit in one datagram.
+    pub(super) fn send_batch(&mut self, requests: &[u8]) -> Result<()> {
         let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
             .map(|kind| request(kind as u16, [0, 0, 0, Subsystem::Firewall as u8], 0, &[]));
-        self.send(&[begin, requests.concat(), end].concat())?;
-        requests.iter().try_for_each(|_| self.next().map(drop))
+        if requests.len() > DATAGRAM_LIMIT {
+            let resized = set_send_buffer(&self.socket, requests.len());
+            resized.map_err(|source| Error::refused(self.operation, source))?;
+        }
+        self.send(&[begin.as_slice(), requests, &end].concat())
     }
 
     /// The socket's netlink port, which is unique in its network namespace.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use meshwork_sys::netlink::{Changes, Netlink, Transactions, firewall_generation};
+use meshwork_sys::netlink::{Batch, Changes, Committer, Netlink, Transactions, firewall_generation};
 use meshwork_sys::{Result, nft};
 
 use super::desired::Overlay;
@@ -116,7 +116,7 @@ impl Filters {
         }
         self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay, self.tcp_listener);
+        self.host_firewall.update(overlay, self.tcp_listener, self.perimeter.has_service_proxy);
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }
@@ -137,6 +137,13 @@ impl Filters {
     /// Changes one of our tables, and records the transaction as ours.
     pub(super) fn apply(&mut self, script: &str) -> Result<()> {
         apply(&mut self.transactions, script)
+    }
+
+    /// Like [`Self::apply`], over netlink.
+    pub(super) fn commit(&mut self, batch: Batch) -> Result<()> {
+        let (before, after) = Committer::default().commit(batch)?;
+        self.transactions.note(before, after);
+        Ok(())
     }
 }
 

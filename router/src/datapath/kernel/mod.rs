@@ -9,6 +9,7 @@
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
 
+pub(crate) mod balancer;
 mod change_log;
 pub mod desired;
 pub mod driver;
@@ -30,7 +31,7 @@ pub(crate) mod probe;
 pub mod purge;
 mod reconcile;
 mod rules;
-mod service_flows;
+pub(crate) mod service_flows;
 pub mod services;
 pub(crate) mod subnet_traffic;
 mod sysctls;
@@ -57,6 +58,13 @@ pub const ROUTE_PROTOCOL: u8 = 83;
 
 /// Prefix of the host ends of pod links; 11 hex digits follow.
 pub const POD_LINK_PREFIX: &str = "mw";
+
+/// The `inet` table of the service proxy.
+pub(crate) const PROXY_TABLE: &str = "meshwork-proxy";
+
+/// Connection mark bits by which the host firewall recognises the service proxy's translated connections and health checks.
+pub(crate) const SERVICE_MARK: u32 = 0x2000;
+pub(crate) const HEALTH_CHECK_MARK: u32 = 0x4000;
 
 /// Prefix of the temporary devices through which a trace injects packets; 5 hex digits follow.
 pub(crate) const TRACE_LINK_PREFIX: &str = "meshwork-t";

@@ -35,6 +35,7 @@ pub(crate) struct Perimeter {
     allowed_sources: Vec<IpNet>,
     /// The ranges of `--migrate-from`.
     pub(super) migrating_from: Vec<IpNet>,
+    pub(super) has_service_proxy: bool,
     restrict_transit: bool,
     /// For each entry of [`FORWARDING`], whether the host had it off.
     enabled_by_us: [bool; 2],
@@ -49,6 +50,7 @@ impl Perimeter {
         let mut perimeter = Self {
             allowed_sources: IpNet::aggregate(&settings.allow_source),
             migrating_from: IpNet::aggregate(&settings.migration.migrate_from),
+            has_service_proxy: settings.service_proxy.service_proxy,
             restrict_transit: settings.host_forwarding == HostForwarding::Auto,
             enabled_by_us: recorded
                 .filter(|(id, _)| *id == boot::id().ok())

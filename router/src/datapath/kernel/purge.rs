@@ -36,7 +36,7 @@ pub fn purge(netlink: &mut Netlink) -> Result<Vec<String>> {
         }
     }
     // The tables go last, so that the guard outlives the routes and links.
-    for table in [POLICY_TABLE, services::TABLE_NAME, guard::TABLE_NAME] {
+    for table in [POLICY_TABLE, super::PROXY_TABLE, services::TABLE_NAME, guard::TABLE_NAME] {
         nft::delete_table("inet", table)?;
     }
     removed.extend(host_firewall::purge()?);

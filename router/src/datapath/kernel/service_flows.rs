@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use meshwork_sys::netlink::{TrackedConnection, delete_connections, tracked_connections};
 
-use super::services::UDP;
+use super::balancer::UDP;
 use crate::services::addresses::{RANGE4, RANGE6};
 use crate::services::{Frontend, Frontends};
 
@@ -20,13 +20,22 @@ pub(super) fn remove_stale(before: Option<&Frontends>, now: &Frontends) -> meshw
     }
     let reachable = udp_backends(now).filter(|(.., is_reachable)| *is_reachable);
     let reachable: BTreeSet<_> = reachable.map(|(frontend, backend, _)| (frontend.port, backend)).collect();
-    let is_stale = |connection: &TrackedConnection| {
-        let Some((frontend, backend)) = service_flow(connection) else { return false };
+    let is_stale = |frontend: Frontend, backend| {
+        if !is_virtual(frontend.address) {
+            return false;
+        }
         let Some(preferred) = now.answering.get(&frontend) else { return true };
         // A backend that is no longer preferred keeps its clients. It is still listed under its cluster's address.
         !preferred.contains(&backend) && !reachable.contains(&(frontend.port, backend))
     };
-    delete_connections(&tracked_connections(is_stale)?)
+    remove(is_stale).map(drop)
+}
+
+/// Deletes the UDP flows whose frontend and backend match `is_stale`, and returns their number.
+pub(crate) fn remove(is_stale: impl Fn(Frontend, SocketAddr) -> bool) -> meshwork_sys::Result<usize> {
+    let stale =
+        tracked_connections(|connection| udp_flow(connection).is_some_and(|(to, backend)| is_stale(to, backend)))?;
+    delete_connections(&stale).map(|()| stale.len())
 }
 
 /// Each backend of each UDP frontend, and whether its node is reachable.
@@ -37,14 +46,17 @@ fn udp_backends(frontends: &Frontends) -> impl Iterator<Item = (Frontend, Socket
     })
 }
 
-/// Frontend and backend of a UDP flow to a virtual address. They are equal if the flow began without the NAT rules.
-fn service_flow(connection: &TrackedConnection) -> Option<(Frontend, SocketAddr)> {
+/// Frontend and backend of a UDP flow. They are equal if the flow began without the NAT rules.
+fn udp_flow(connection: &TrackedConnection) -> Option<(Frontend, SocketAddr)> {
     let (_, backend_port) = connection.ports.filter(|_| connection.protocol == UDP)?;
     let destination = connection.original_destination()?;
-    let is_virtual = match destination.ip() {
+    let frontend = Frontend { address: destination.ip(), protocol: UDP, port: destination.port() };
+    Some((frontend, SocketAddr::new(connection.to, backend_port)))
+}
+
+fn is_virtual(address: IpAddr) -> bool {
+    match address {
         IpAddr::V4(address) => RANGE4.contains(&address),
         IpAddr::V6(address) => RANGE6.contains(&address),
-    };
-    let frontend = Frontend { address: destination.ip(), protocol: UDP, port: destination.port() };
-    is_virtual.then_some((frontend, SocketAddr::new(connection.to, backend_port)))
+    }
 }

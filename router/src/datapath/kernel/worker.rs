@@ -312,16 +312,13 @@ impl Worker {
             return Ok(false);
         }
         let wanted = NatTable::new(overlay, frontends);
-        let script = wanted.script(self.nat_table.as_ref());
-        // After a failure the kernel's state is unknown, so the next attempt repeats both steps in full.
+        // After a failure the kernel's state is unknown, so the next attempt repeats all steps in full.
         let installed = self.nat_table.take();
-        if !script.is_empty() {
-            self.filters.apply(&script)?;
-        }
+        let has_changed = wanted.install(installed.as_ref(), &mut self.filters)?;
         // Also with unchanged rules: a backend that is no longer preferred can fail while it still has clients.
         service_flows::remove_stale(installed.as_ref().map(NatTable::frontends), frontends)?;
         self.nat_table = Some(wanted);
-        Ok(!script.is_empty())
+        Ok(has_changed)
     }
 
     /// Compares a fresh dump with the desired state and repairs any drift.

@@ -17,6 +17,7 @@ mod names;
 mod records;
 mod ring;
 mod rows;
+mod services;
 mod settings;
 mod state;
 mod subnet_routes;
@@ -110,6 +111,7 @@ pub const TARGETS: &[Target] = &[
         bound: bound(DNS_CACHE_KB, 64, 4000, 2),
     },
     Target { name: "dns_answers", run: names::answers, seeds: names::answer_seeds, bound: bound(64, 64, 8000, 1) },
+    Target { name: "services", run: services::run, seeds: services::seeds, bound: bound(1024, 1 << 20, 4000, 40) },
     Target {
         name: "host_firewall",
         run: kernel::host_firewall,

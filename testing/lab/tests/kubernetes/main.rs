@@ -12,6 +12,8 @@ mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/server.rs"]
 mod server;
+#[path = "../fixtures/services.rs"]
+mod services;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;
@@ -26,3 +28,4 @@ mod installed;
 mod pod_network;
 mod policy_input;
 mod policy_sync;
+mod service_proxy;

@@ -58,7 +58,8 @@ fn render(rule: &Accept) -> String {
         }
     });
     let port = rule.port.map(|(protocol, port)| format!(" {protocol} dport {port}"));
-    let matches = format!("{interfaces}{}{}", destination.unwrap_or_default(), port.unwrap_or_default());
+    let mark = rule.mark.map(|bit| format!(" ct mark & {bit:#010x} == {bit:#010x}")).unwrap_or_default();
+    let matches = format!("{interfaces}{}{}{mark}", destination.unwrap_or_default(), port.unwrap_or_default());
     format!("{} accept {TAG}", matches.trim_start())
 }
 

@@ -98,10 +98,11 @@ fn render(rule: &Accept) -> String {
     let destination = rule.destination.filter(|prefix| prefix.prefix_len() > 0);
     let destination = destination.map(|prefix| format!("-d {prefix} ")).unwrap_or_default();
     let port = rule.port.map(|(name, port)| format!("-p {name} -m {name} --dport {port} ")).unwrap_or_default();
+    let mark = rule.mark.map(|bit| format!("-m connmark --mark {bit:#x}/{bit:#x} ")).unwrap_or_default();
     match rule.interfaces {
         Interfaces::In(prefix) => format!("{destination}-i {prefix}+ {port}-j ACCEPT"),
         Interfaces::Out(prefix) => format!("{destination}-o {prefix}+ {port}-j ACCEPT"),
-        Interfaces::Any => format!("{destination}{port}-j ACCEPT"),
+        Interfaces::Any => format!("{destination}{port}{mark}-j ACCEPT"),
     }
 }
 

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use crate::datapath::kernel::POD_LINK_PREFIX;
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::{HEALTH_CHECK_MARK, POD_LINK_PREFIX, SERVICE_MARK};
 
 /// Name prefixes of our interfaces: pod links, and the TUN and VXLAN devices.
 pub(super) const INTERFACE_PREFIXES: [&str; 2] = [POD_LINK_PREFIX, TUNNEL_PREFIX];
@@ -30,7 +30,7 @@ pub(super) enum Interfaces {
     Any,
 }
 
-/// One accept rule. All but the TCP listener's are limited to our interfaces.
+/// One accept rule. All but those of the TCP listener and the service proxy are limited to our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accept {
     pub(super) hook: &'static str,
@@ -38,11 +38,13 @@ pub(super) struct Accept {
     pub(super) destination: Option<IpNet>,
     /// Protocol name and destination port.
     pub(super) port: Option<(&'static str, u16)>,
+    /// A bit of the connection mark.
+    pub(super) mark: Option<u32>,
 }
 
 impl Accept {
     fn all(hook: &'static str, interfaces: Interfaces) -> Self {
-        Self { hook, interfaces, destination: None, port: None }
+        Self { hook, interfaces, destination: None, port: None, mark: None }
     }
 
     /// `[::]` listens in both families, and `0.0.0.0` only in IPv4.
@@ -66,6 +68,13 @@ pub(super) fn fixed() -> Vec<Accept> {
         [(FORWARD, Interfaces::In(prefix)), (FORWARD, Interfaces::Out(prefix)), (OUTPUT, Interfaces::Out(prefix))]
     };
     INTERFACE_PREFIXES.into_iter().flat_map(of_prefix).map(|(hook, interfaces)| Accept::all(hook, interfaces)).collect()
+}
+
+/// Health checks, and Service traffic between other machines. Endpoints on the host's own addresses are not opened, because
+/// any tenant can write an EndpointSlice.
+pub(super) fn service_proxy() -> [Accept; 2] {
+    [(FORWARD, SERVICE_MARK), (INPUT, HEALTH_CHECK_MARK)]
+        .map(|(hook, bit)| Accept { mark: Some(bit), ..Accept::all(hook, Interfaces::Any) })
 }
 
 /// All rules. Input is opened for DNS and for the node's overlay addresses, which the `hide` chain protects until the

@@ -7,6 +7,7 @@ use meshwork_image::Layer;
 use meshwork_lab::{Host, Lab};
 
 use super::cluster::Cluster;
+use super::kubeadm::Networks;
 use super::node::ctr_images;
 use super::{images, kubeadm, readme};
 use crate::tools;
@@ -31,8 +32,19 @@ const PROGRAMS: [&str; 11] =
 #[ignore = "takes an hour: make conformance"]
 fn upstream_suites_pass() {
     let lab = Lab::build("conform").unwrap().hosts(4).without_daemons().unwrap();
-    let cluster = Cluster::start(&lab, 3);
-    let [install, ..] = readme();
+    let has_kube_proxy = match env::var("MESHWORK_CONFORMANCE_PROXY").unwrap_or_default().as_str() {
+        "" | "kube-proxy" => true,
+        "meshwork" => false,
+        other => panic!("unknown proxy {other}; use PROXY=kube-proxy or PROXY=meshwork"),
+    };
+    let cluster = Cluster::start_on(&lab, 1..=3, Networks { has_kube_proxy, ..Networks::DUAL_STACK });
+    let [mut install, ..] = readme();
+    if !has_kube_proxy {
+        let values = format!("serviceProxy.enabled=true,serviceProxy.apiServer={}:6443", lab.host(1).underlay()[0]);
+        install[1] = format!(
+            "helm template meshwork deploy/chart -n kube-system --kube-version 1.34 --set {values} | kubectl apply -f -"
+        );
+    }
     import_images(&lab.hosts()[..3]);
     cluster.shell(&install);
     kubeadm::wait_for_coredns(&cluster);
@@ -42,7 +54,7 @@ fn upstream_suites_pass() {
     runner.args(["-c", &format!("scripts/conformance {}", env::var("MESHWORK_CONFORMANCE").unwrap_or_default())]);
     runner.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).env("KUBECONFIG", cluster.api.kubeconfig());
     assert!(runner.status().unwrap().success(), "scripts/conformance failed; see its output above");
-    // The suites leave every node healthy.
+    // The suites leave every node healthy. With the service proxy, that includes the absence of kube-proxy's rules.
     cluster.shell(&install[2..]);
 }
 

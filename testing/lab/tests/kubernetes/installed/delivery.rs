@@ -11,7 +11,8 @@ use crate::tools;
 
 const EVERYTHING: &str = "helm template meshwork deploy/chart -n kube-system --kube-version 1.34 \
     --set metrics.exposed=true,metrics.dashboard=true,metrics.podMonitor=true,metrics.alerts=true,logFormat=json \
-    --set ipamRecovery=strict";
+    --set ipamRecovery=strict,serviceProxy.enabled=true,serviceProxy.apiServer=https://[2001:db8::1] \
+    --set serviceProxy.nodePortAddresses={192.0.2.0/24}";
 
 /// The manifest equals the chart's default output, and the chart is valid with every option enabled.
 pub(crate) fn the_manifest_is_the_chart(cluster: &Cluster<'_>) {
@@ -21,6 +22,10 @@ pub(crate) fn the_manifest_is_the_chart(cluster: &Cluster<'_>) {
     for binary in ["MESHD", "MESH_NPC", "MESH_CLUSTER"] {
         assert!(json_logs.contains(&format!(r#"{binary}_LOG_FORMAT, value: "json""#)), "{binary}");
     }
+    // The init container, meshd, the sidecar and the policy controller.
+    assert_eq!(json_logs.matches(r#"KUBERNETES_SERVICE_HOST, value: "2001:db8::1""#).count(), 4);
+    let refusal = cluster.try_shell(&format!("{EVERYTHING} --set serviceProxy.apiServer=")).unwrap_err();
+    assert!(refusal.contains("set serviceProxy.apiServer to HOST:PORT"), "{refusal}");
     let kinds = tools::share("kubernetes", "prometheus-operator");
     for kind in ["podmonitors", "prometheusrules"] {
         let file = kinds.join(format!("monitoring.coreos.com_{kind}.yaml"));

@@ -15,10 +15,12 @@ pub(crate) struct Networks {
     pub(crate) services: &'static str,
     /// The cluster IP of `kube-dns`.
     pub(crate) dns: &'static str,
+    pub(crate) has_kube_proxy: bool,
 }
 
 impl Networks {
-    pub(crate) const IPV4: Self = Self { pods: "10.244.0.0/16", services: "10.96.0.0/12", dns: "10.96.0.10" };
+    pub(crate) const IPV4: Self =
+        Self { pods: "10.244.0.0/16", services: "10.96.0.0/12", dns: "10.96.0.10", has_kube_proxy: true };
     pub(crate) const DUAL_STACK: Self =
         Self { pods: "10.244.0.0/16,fd00:10:244::/56", services: "10.96.0.0/16,fd00:96::/112", ..Self::IPV4 };
 }
@@ -44,11 +46,10 @@ pub(crate) fn install_addons(cluster: &Cluster<'_>, host: &Host, networks: Netwo
     let file = host.directory().join("kubeadm.yaml");
     fs::write(&file, format!("{init}\n---\n{configuration}\n")).unwrap();
     let phase = |name| format!(r#"kubeadm init phase {name} --config {} --kubeconfig "$KUBECONFIG""#, file.display());
-    cluster.shell(&[
-        phase("upload-config kubeadm"),
-        phase("addon coredns"),
-        phase("addon kube-proxy") + " --print-manifest | kubectl create -l app=kube-proxy -f -",
-    ]);
+    cluster.shell(&[phase("upload-config kubeadm"), phase("addon coredns")]);
+    if networks.has_kube_proxy {
+        cluster.shell(&[phase("addon kube-proxy") + " --print-manifest | kubectl create -l app=kube-proxy -f -"]);
+    }
 }
 
 /// The nodes' resolver, at their gateway's address. It serves an empty root zone and forwards nothing.

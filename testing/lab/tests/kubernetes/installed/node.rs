@@ -28,7 +28,7 @@ containerd --config "$LAB/containerd.toml" &
 until ctr version >/dev/null 2>&1; do sleep 0.1; done
 [ -e /var/lib/imported ] || for image in $IMAGES; do ctr --namespace k8s.io images import "$image"; done
 touch /var/lib/imported
-kube-proxy --config "$LAB/kube-proxy.json" &
+$HAS_KUBE_PROXY && kube-proxy --config "$LAB/kube-proxy.json" &
 kubelet --config "$LAB/kubelet.json" --kubeconfig "$LAB/$NODE.config" --hostname-override "$NODE" --node-ip "$ADDRESSES" &
 wait
 "#;
@@ -91,6 +91,7 @@ impl<'a> Node<'a> {
             format!("LAB={}", folder.display()),
             format!("NODE={name}"),
             format!("ADDRESSES={}", host.underlay().map(|address| address.to_string()).join(",")),
+            format!("HAS_KUBE_PROXY={}", networks.has_kube_proxy),
             format!("IMAGES={}", images.join(" ")),
             format!("PATH={path}:/usr/sbin:/usr/bin:/sbin:/bin"),
         ];

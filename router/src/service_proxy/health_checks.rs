@@ -1,0 +1,145 @@
+//! Answers the health checks of load balancers, with kube-proxy's paths, status codes and JSON keys.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::catalog::HealthChecks;
+use super::{Shared, lock};
+use crate::config::has_ipv6;
+use crate::runtime_files;
+
+/// The ports are open to any client, so connections are limited in number, duration and buffer size.
+const MAX_CONNECTIONS: usize = 1024;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_REQUEST_BYTES: usize = 8192;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Holds a check for every port.
+const MAX_FILE_BYTES: usize = 16 << 20;
+
+/// Lets the next process answer before it has listed the Services.
+pub(super) fn file(control_socket: &Path) -> PathBuf {
+    runtime_files::beside(control_socket, "health-checks")
+}
+
+pub(super) fn load(file: &Path) -> HealthChecks {
+    runtime_files::read(file, MAX_FILE_BYTES).unwrap_or_default()
+}
+
+/// Keeps a listener on the node's health port and on each Service's. Never returns.
+pub(super) async fn serve(shared: Arc<Shared>, file: PathBuf) {
+    let (mut checks, slots) = (shared.health_checks.subscribe(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+    let mut listeners = BTreeMap::<u16, JoinHandle<()>>::new();
+    loop {
+        let ports = Vec::from_iter(checks.borrow().keys().copied().chain(shared.config.health_port));
+        listeners.extract_if(.., |port, _| !ports.contains(port)).for_each(|(_, task)| task.abort());
+        let mut fault = None;
+        for port in ports {
+            if listeners.contains_key(&port) {
+                continue;
+            }
+            match bind(port) {
+                Ok(listener) => {
+                    let task = accept(listener, port, Arc::clone(&shared), Arc::clone(&slots));
+                    listeners.insert(port, meshwork_supervisor::spawn("health check listener", task));
+                }
+                Err(error) => {
+                    fault = Some(format!(
+                        "cannot answer health checks on TCP port {port}: {error}; stop the program that uses it, such as \
+                         kube-proxy"
+                    ));
+                }
+            }
+        }
+        let must_retry = fault.is_some();
+        lock(&shared.status).listener_fault = fault;
+        tokio::select! {
+            () = sleep(RETRY_INTERVAL), if must_retry => {}
+            _ = checks.changed() => {
+                if let Err(error) = runtime_files::replace(&file, &*checks.borrow()) {
+                    tracing::warn!(%error, path = %file.display(), "failed to save the health checks for the next process");
+                }
+            }
+        }
+    }
+}
+
+/// Listens in both families. `SO_REUSEPORT` lets a successor listen before this process ends.
+fn bind(port: u16) -> io::Result<TcpListener> {
+    let address: SocketAddr =
+        if has_ipv6() { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() };
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(MAX_CONNECTIONS as i32)?;
+    TcpListener::from_std(socket.into())
+}
+
+async fn accept(listener: TcpListener, port: u16, shared: Arc<Shared>, slots: Arc<Semaphore>) {
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        let slot = Arc::clone(&slots).acquire_owned().await;
+        let shared = Arc::clone(&shared);
+        let answer = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+            std::future::ready(Ok::<_, Infallible>(respond(&shared, port, request.uri().path())))
+        });
+        let mut builder = http1::Builder::new();
+        builder.keep_alive(false).half_close(true).max_buf_size(MAX_REQUEST_BYTES);
+        let connection = builder.serve_connection(TokioIo::new(stream), answer);
+        tokio::spawn(async move {
+            // A failure concerns only this client.
+            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+            drop(slot);
+        });
+    }
+}
+
+fn respond(shared: &Shared, port: u16, path: &str) -> Response {
+    let is_healthy = lock(&shared.status).is_healthy();
+    let code = |is_ok| if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    if let Some(check) = shared.health_checks.borrow().get(&port) {
+        let body = json!({
+            "service": { "namespace": check.namespace, "name": check.name },
+            "localEndpoints": check.local_endpoints,
+            "serviceProxyHealthy": is_healthy,
+        });
+        let weight = [("X-Load-Balancing-Endpoint-Weight", check.local_endpoints.to_string())];
+        return (code(is_healthy && check.local_endpoints > 0), weight, Json(body)).into_response();
+    }
+    match path {
+        _ if Some(port) != shared.config.health_port => code(false).into_response(),
+        "/healthz" => {
+            let is_eligible = lock(&shared.catalog).is_node_eligible();
+            let body = json!({ "healthy": is_healthy, "nodeEligible": is_eligible });
+            (code(is_healthy && is_eligible), Json(body)).into_response()
+        }
+        "/livez" => (code(is_healthy), Json(json!({ "healthy": is_healthy }))).into_response(),
+        _ => StatusCode::NOT_FOUND.into_response(),
+    }
+}

@@ -1,0 +1,219 @@
+//! Computes one Service's frontends and their backends on this node, by kube-proxy's rules. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use meshwork_sys::netlink::Family;
+
+use super::objects::{Endpoint, Hint, Port, Service, Slice};
+use crate::datapath::kernel::balancer::{self, Class, Item, Rule, Scope};
+use crate::services::Frontend;
+
+const LOCAL: &str = "Local";
+
+/// What a plan needs to know about this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Site {
+    pub(super) name: String,
+    pub(super) zone: Option<String>,
+    pub(super) node_port_addresses: BTreeSet<IpAddr>,
+}
+
+/// The source of a frontend. If Services claim the same one, the first kind wins, so that an external IP cannot capture
+/// an address that Kubernetes has assigned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    ClusterIp,
+    NodePort,
+    LoadBalancer,
+    ExternalIp,
+}
+
+impl Kind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::ClusterIp => "ClusterIP",
+            Self::NodePort => "NodePort",
+            Self::LoadBalancer => "LoadBalancer",
+            Self::ExternalIp => "ExternalIP",
+        }
+    }
+}
+
+/// The usable endpoints of one port in one address family.
+#[derive(Debug, Default)]
+pub(super) struct Backends {
+    cluster: Vec<SocketAddr>,
+    local: Vec<SocketAddr>,
+    /// All that still answer, sorted. They keep their UDP flows even if they get no new ones.
+    pub(super) serving: Vec<SocketAddr>,
+    /// Those that may run on this node.
+    hairpin: Vec<IpAddr>,
+}
+
+/// What this node does with connections to a frontend.
+#[derive(Debug)]
+pub(super) struct Binding {
+    pub(super) frontend: Frontend,
+    pub(super) service: Arc<Service>,
+    pub(super) kind: Kind,
+    pub(super) backends: Arc<Backends>,
+    /// `None` admits every source.
+    pub(super) source_ranges: Option<Vec<IpNet>>,
+}
+
+impl Binding {
+    /// The backends for a class of clients, if the frontend treats that class separately.
+    pub(super) fn backends_in(&self, scope: Scope) -> Option<&[SocketAddr]> {
+        let is_local = self.has_local_policy();
+        match (scope, self.kind) {
+            (Scope::Cluster, Kind::ClusterIp) if is_local => Some(&self.backends.local),
+            (Scope::Cluster, _) => Some(&self.backends.cluster),
+            (Scope::Local, kind) => (kind != Kind::ClusterIp && is_local).then_some(&self.backends.local[..]),
+        }
+    }
+
+    /// The number of backends that a `Local` traffic policy leaves.
+    pub(super) fn local_count(&self) -> Option<usize> {
+        self.has_local_policy().then_some(self.backends.local.len())
+    }
+
+    fn has_local_policy(&self) -> bool {
+        let spec = &self.service.spec;
+        LOCAL
+            == if self.kind == Kind::ClusterIp { &spec.internal_traffic_policy } else { &spec.external_traffic_policy }
+    }
+
+    /// The lowest rank gets a frontend that several Services claim: by kind, then the oldest.
+    pub(super) fn rank(&self) -> impl Ord {
+        let metadata = &self.service.metadata;
+        (self.kind, &metadata.creation_timestamp, &metadata.namespace, &metadata.name)
+    }
+
+    /// The rules and elements that implement it.
+    pub(super) fn items(&self) -> Vec<Item> {
+        let (frontend, family, affinity) = (self.frontend, Family::of(self.frontend.address), self.service.affinity());
+        let classes = [
+            (Class::All, true),
+            (Class::WithoutEndpoints, self.backends.serving.is_empty()),
+            (Class::ExternalLocal, self.backends_in(Scope::Local).is_some()),
+            (Class::Restricted, self.source_ranges.is_some()),
+        ];
+        let classes = classes.into_iter().filter(|(_, applies)| *applies);
+        let mut items = Vec::from_iter(classes.map(|(class, _)| Item::Frontend(class, frontend)));
+        items.extend((self.kind == Kind::ClusterIp).then_some(Item::ClusterIp(frontend.address)));
+        items.extend(self.backends.hairpin.iter().copied().map(Item::Hairpin));
+        items.extend(affinity.map(|seconds| Item::AffinityTimeout(frontend, seconds)));
+        if let Some(ranges) = &self.source_ranges {
+            items.push(Item::Rule(family, Rule::FilterSources));
+            items.extend(ranges.iter().map(|range| Item::SourceRange(frontend, *range)));
+        }
+        for scope in [Scope::Cluster, Scope::Local] {
+            let Some(backends) = self.backends_in(scope) else { continue };
+            items.extend(balancer::items(scope, frontend, backends));
+            let rules = affinity.into_iter().flat_map(|seconds| [Rule::Recall(scope), Rule::Remember(scope, seconds)]);
+            items.extend(rules.map(|rule| Item::Rule(family, rule)));
+        }
+        items
+    }
+}
+
+/// The frontends of a Service, in the families of its cluster IPs.
+pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site) -> Vec<Binding> {
+    let mut bindings = Vec::new();
+    for cluster_ip in service.cluster_ips() {
+        let family = Family::of(cluster_ip);
+        for port in &service.spec.ports {
+            let (Some(protocol), Some(number)) = (port.protocol(), port.number()) else { continue };
+            let backends = Arc::new(backends(&endpoints(slices, port, family), site));
+            let node_ports = port.node_port().into_iter().flat_map(|node_port| {
+                site.node_port_addresses.iter().map(move |address| (Kind::NodePort, *address, node_port))
+            });
+            let frontends = node_ports
+                .chain([(Kind::ClusterIp, cluster_ip, number)])
+                .chain(service.load_balancer_ips().map(|address| (Kind::LoadBalancer, address, number)))
+                .chain(service.external_ips().map(|address| (Kind::ExternalIp, address, number)));
+            for (kind, address, port) in frontends.filter(|(_, address, _)| Family::of(*address) == family) {
+                bindings.push(Binding {
+                    frontend: Frontend { address, protocol, port },
+                    service: Arc::clone(service),
+                    kind,
+                    backends: Arc::clone(&backends),
+                    source_ranges: source_ranges(service, address, site).filter(|_| kind == Kind::LoadBalancer),
+                });
+            }
+        }
+    }
+    bindings
+}
+
+/// The ready endpoints on this node, for the health check. A dual-stack pod counts once.
+pub(super) fn ready_local_endpoints(slices: &[Slice], site: &Site) -> usize {
+    let local = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+    let local = local.filter(|endpoint| endpoint.is_ready() && endpoint.node_name.as_ref() == Some(&site.name));
+    let (v4, v6): (BTreeSet<_>, BTreeSet<_>) = local.filter_map(Endpoint::address).partition(IpAddr::is_ipv4);
+    v4.len().max(v6.len())
+}
+
+/// The ready and the draining endpoints. One that is moving between slices is in both, and counts once.
+fn endpoints<'a>(slices: &'a [Slice], port: &Port, family: Family) -> BTreeMap<SocketAddr, &'a Endpoint> {
+    let mut found = BTreeMap::new();
+    for slice in slices {
+        let mut ports = slice.ports.iter().flatten();
+        let target = ports.find(|target| target.name == port.name && target.protocol() == port.protocol());
+        let Some(target) = target.and_then(Port::number) else { continue };
+        for endpoint in
+            slice.endpoints.iter().flatten().filter(|endpoint| endpoint.is_ready() || endpoint.is_draining())
+        {
+            let Some(address) = endpoint.address().filter(|address| Family::of(*address) == family) else { continue };
+            let known = found.entry(SocketAddr::new(address, target)).or_insert(endpoint);
+            if !known.is_ready() {
+                *known = endpoint;
+            }
+        }
+    }
+    found
+}
+
+/// Draining endpoints are used only where no ready one is left (KEP-1669). Hints count only if every ready endpoint has
+/// one and some are for this node or zone (KEP-2433, KEP-3015).
+fn backends(endpoints: &BTreeMap<SocketAddr, &Endpoint>, site: &Site) -> Backends {
+    let select = |wanted: &dyn Fn(&Endpoint) -> bool| {
+        let selected = endpoints.iter().filter(|(_, endpoint)| wanted(endpoint)).map(|(address, _)| *address);
+        Some(Vec::from_iter(selected)).filter(|selected| !selected.is_empty())
+    };
+    let hinted = |hints: fn(&Endpoint) -> &[Hint], own: Option<&String>| {
+        let is_complete = endpoints.values().all(|endpoint| !endpoint.is_ready() || !hints(endpoint).is_empty());
+        let own = own.filter(|_| is_complete)?;
+        select(&|endpoint| endpoint.is_ready() && hints(endpoint).iter().any(|hint| hint.name == *own))
+    };
+    let is_local = |endpoint: &Endpoint| endpoint.node_name.as_ref() == Some(&site.name);
+    let serving = Vec::from_iter(endpoints.keys().copied());
+    let cluster = hinted(|endpoint| &endpoint.hints.for_nodes, Some(&site.name))
+        .or_else(|| hinted(|endpoint| &endpoint.hints.for_zones, site.zone.as_ref()))
+        .or_else(|| select(&Endpoint::is_ready))
+        .unwrap_or_else(|| serving.clone());
+    let local = select(&|endpoint| is_local(endpoint) && endpoint.is_ready()).or_else(|| select(&is_local));
+    let hairpin = select(&|endpoint| is_local(endpoint) || endpoint.node_name.is_none()).unwrap_or_default();
+    Backends {
+        cluster,
+        local: local.unwrap_or_default(),
+        serving,
+        hairpin: hairpin.iter().map(SocketAddr::ip).collect(),
+    }
+}
+
+/// The sources that may reach a load balancer's address. A list without a valid range of this family admits none.
+fn source_ranges(service: &Service, address: IpAddr, site: &Site) -> Option<Vec<IpNet>> {
+    let given = Some(&service.spec.load_balancer_source_ranges).filter(|given| !given.is_empty())?;
+    let parsed = given.iter().filter_map(|text| text.trim().parse::<IpNet>().ok());
+    let mut ranges = Vec::from_iter(parsed.filter(|range| range.addr().is_ipv4() == address.is_ipv4()));
+    // A node that has the address on an interface uses it as the source of its own connections.
+    if ranges.iter().any(|range| site.node_port_addresses.iter().any(|own| range.contains(own))) {
+        ranges.push(address.into());
+    }
+    // The kernel refuses overlapping elements.
+    Some(IpNet::aggregate(&ranges))
+}

@@ -1,0 +1,164 @@
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use meshwork_kubernetes::{ObjectKey, WatchEvent};
+use proptest::prelude::*;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::catalog::Catalog;
+use super::ledger::Ledger;
+use crate::datapath::kernel::balancer::{Item, Scope, TCP};
+use crate::services::Frontend;
+
+fn put<K: DeserializeOwned>(object: Value) -> WatchEvent<K> {
+    WatchEvent::Put(serde_json::from_value(object).unwrap())
+}
+
+fn gone<K>(name: &str) -> WatchEvent<K> {
+    WatchEvent::Gone(ObjectKey { namespace: None, name: name.to_owned() })
+}
+
+/// Of the node `here` in the zone `east`.
+fn catalog() -> Catalog {
+    let mut catalog = Catalog::new("here".to_owned());
+    let metadata = json!({ "labels": { "topology.kubernetes.io/zone": "east" } });
+    catalog.on_node(put(json!({ "metadata": metadata, "status": { "addresses": [{ "address": "192.0.2.1" }] } })));
+    catalog.on_service(WatchEvent::Listed);
+    catalog.on_slice(WatchEvent::Listed);
+    assert!(catalog.take_changes().is_none(), "nothing is planned before the last list");
+    catalog.on_node(WatchEvent::Listed);
+    catalog
+}
+
+/// The Service `number` at 10.96.0.`number`, with further fields.
+fn service(number: u8, mut spec: Value) -> Value {
+    spec["clusterIPs"] = json!([format!("10.96.0.{number}")]);
+    spec["ports"] = json!([{ "port": 80, "nodePort": 30_000 + u16::from(number) }]);
+    json!({ "metadata": { "name": number.to_string(), "creationTimestamp": number.to_string() }, "spec": spec })
+}
+
+/// The endpoints get the addresses from 10.32.0.`first`.
+fn slice(name: &str, service: u8, first: usize, mut endpoints: Vec<Value>) -> Value {
+    for (last, endpoint) in (first..).zip(&mut endpoints) {
+        endpoint["addresses"] = json!([format!("10.32.0.{last}")]);
+    }
+    let metadata = json!({ "name": name, "labels": { "kubernetes.io/service-name": service.to_string() } });
+    json!({ "metadata": metadata, "ports": [{ "port": 8080 }], "endpoints": endpoints })
+}
+
+fn frontend(address: &str) -> Frontend {
+    let address: SocketAddr = address.parse().unwrap();
+    Frontend { address: address.ip(), protocol: TCP, port: address.port() }
+}
+
+/// The last digits of the backends for internal clients, and for external clients of the node port.
+fn chosen(spec: Value, endpoints: &[&Value]) -> [String; 2] {
+    let mut catalog = catalog();
+    catalog.on_service(put(service(1, spec)));
+    catalog.on_slice(put(slice("a", 1, 1, endpoints.iter().copied().cloned().collect())));
+    catalog.take_changes();
+    [("10.96.0.1:80", Scope::Cluster), ("192.0.2.1:30001", Scope::Local)].map(|(address, scope)| {
+        let binding = catalog.binding(frontend(address)).unwrap();
+        let backends = binding.backends_in(scope).or(binding.backends_in(Scope::Cluster)).unwrap();
+        backends.iter().map(|backend| backend.ip().to_string().replace("10.32.0.", "")).collect()
+    })
+}
+
+#[test]
+fn draining_endpoints_are_used_only_where_no_ready_one_is_left() {
+    let endpoint = |node, ready, serving, terminating| json!({ "nodeName": node, "conditions": { "ready": ready, "serving": serving, "terminating": terminating } });
+    let [local, remote] = ["here", "there"].map(|node| endpoint(node, true, true, false));
+    let [draining, dead] = [true, false].map(|serving| endpoint("here", false, serving, true));
+    let starting = endpoint("here", false, false, false);
+    let (internal, external) =
+        (json!({ "internalTrafficPolicy": "Local" }), json!({ "externalTrafficPolicy": "Local" }));
+    assert_eq!(chosen(json!({}), &[&local, &remote, &draining, &starting]), ["12", "12"]);
+    assert_eq!(chosen(json!({}), &[&dead, &draining, &starting]), ["2", "2"]);
+    assert_eq!(chosen(internal.clone(), &[&local, &remote, &draining]), ["1", "12"]);
+    assert_eq!(chosen(internal, &[&remote, &dead]), ["", "1"]);
+    assert_eq!(chosen(external, &[&remote, &draining]), ["1", "2"]);
+}
+
+#[test]
+fn hints_apply_only_if_they_are_complete_and_name_this_node_or_zone() {
+    let hinted = |zone, node| json!({ "hints": { "forZones": [{ "name": zone }], "forNodes": [{ "name": node }] } });
+    let [own, near, far] = [("east", "here"), ("east", "near"), ("west", "far")].map(|(zone, node)| hinted(zone, node));
+    assert_eq!(chosen(json!({}), &[&own, &near, &far])[0], "1");
+    assert_eq!(chosen(json!({}), &[&near, &far])[0], "1");
+    assert_eq!(chosen(json!({}), &[&far, &far])[0], "12");
+    assert_eq!(chosen(json!({}), &[&own, &far, &json!({})])[0], "123");
+}
+
+#[test]
+fn an_external_ip_captures_neither_a_cluster_ip_nor_an_older_external_ip() {
+    let mut catalog = catalog();
+    for number in [2, 1, 3] {
+        catalog.on_service(put(service(number, json!({ "externalIPs": ["10.96.0.3", "198.51.100.1", "127.0.0.1"] }))));
+    }
+    let mut owner = |event, address| {
+        catalog.on_service(event);
+        catalog.take_changes();
+        catalog.binding(frontend(address)).map(|binding| binding.service.metadata.name.clone())
+    };
+    assert_eq!(owner(WatchEvent::Listed, "10.96.0.3:80").unwrap(), "3");
+    assert_eq!(owner(WatchEvent::Listed, "198.51.100.1:80").unwrap(), "1");
+    assert_eq!(owner(gone("1"), "198.51.100.1:80").unwrap(), "2");
+    assert_eq!(owner(WatchEvent::Listed, "127.0.0.1:80"), None);
+}
+
+#[test]
+fn source_ranges_are_merged_and_fail_closed() {
+    let ranges = |given: Value| {
+        let mut object = service(1, json!({ "type": "LoadBalancer", "loadBalancerSourceRanges": given }));
+        object["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": "198.51.100.1" }] } });
+        let mut catalog = catalog();
+        catalog.on_service(put(object));
+        catalog.take_changes();
+        assert!(catalog.binding(frontend("10.96.0.1:80")).unwrap().source_ranges.is_none());
+        format!("{:?}", catalog.binding(frontend("198.51.100.1:80")).unwrap().source_ranges)
+    };
+    assert_eq!(ranges(json!([])), "None");
+    assert_eq!(ranges(json!([" 10.0.0.0/8 ", "10.1.2.3/16"])), "Some([10.0.0.0/8])");
+    assert_eq!(ranges(json!(["fd00::/8", "text"])), "Some([])");
+    assert_eq!(ranges(json!(["192.0.2.0/24"])), "Some([192.0.2.0/24, 198.51.100.1/32])");
+}
+
+#[test]
+fn a_change_replans_only_its_own_service() {
+    let mut catalog = catalog();
+    for number in 1..=100 {
+        catalog.on_service(put(service(number, json!({}))));
+    }
+    assert_eq!(catalog.take_changes().unwrap().frontends.len(), 200);
+    catalog.on_slice(put(slice("a", 7, 1, vec![json!({})])));
+    let changed = Vec::from_iter(catalog.take_changes().unwrap().frontends.iter().map(|change| change.frontend));
+    assert_eq!(changed, ["10.96.0.7:80", "192.0.2.1:30007"].map(frontend));
+}
+
+proptest! {
+    #[test]
+    fn incremental_updates_equal_a_full_load(steps in prop::collection::vec((0..5_u8, 1..4_u8, 0..4_usize, any::<bool>()), 0..40)) {
+        let (mut catalog, mut ledger, mut kernel) = (catalog(), Ledger::default(), BTreeSet::<Item>::new());
+        ledger.take_pending();
+        for (action, number, count, commits) in steps {
+            let affinity = if count > 1 { "ClientIP" } else { "None" };
+            let spec = json!({ "externalIPs": [format!("10.96.0.{count}")], "sessionAffinity": affinity });
+            match action {
+                0 | 1 => catalog.on_service(put(service(number, spec))),
+                2 => catalog.on_service(gone(&number.to_string())),
+                3 => catalog.on_slice(put(slice(affinity, number, count, vec![json!({}); count]))),
+                _ => catalog.on_slice(gone(affinity)),
+            }
+            for change in catalog.take_changes().unwrap().frontends {
+                ledger.replace(change.before.iter().flat_map(|it| it.items()), change.after.iter().flat_map(|it| it.items()));
+            }
+            if commits {
+                let [removed, added] = ledger.take_pending().unwrap();
+                prop_assert!(removed.iter().all(|item| kernel.remove(item)), "deleting an absent element fails");
+                prop_assert!(added.iter().all(|item| kernel.insert(*item)));
+                prop_assert_eq!(&kernel, &BTreeSet::from_iter(catalog.bindings().flat_map(|binding| binding.items())));
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The thread that writes the table: it commits the catalog's changes, and reloads the table if another program changes it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use meshwork_sys::netlink::{Batch, Committer, Netlink, Scope, Transactions, Watch, firewall_generation};
+use meshwork_sys::{Result, nft};
+use tokio::sync::watch;
+
+use super::affinity::Affinity;
+use super::catalog::{Changes, HealthChecks};
+use super::kube_proxy::IPVS_LINK;
+use super::ledger::Ledger;
+use super::{Shared, chains, flows, has_table, lock};
+use crate::datapath::kernel::balancer::{Item, UDP};
+use crate::datapath::kernel::{PROXY_TABLE, is_ours};
+use crate::listener::ListenerState;
+
+/// The pause after a failed reload, and the longest wait for an event.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest pause between two sweeps of the affinity maps.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Worker {
+    shared: Arc<Shared>,
+    /// Not open from the start of a takeover, when the table passes to the successor.
+    listener_state: watch::Receiver<ListenerState>,
+    script: String,
+    netlink: Netlink,
+    watch: Watch,
+    committer: Committer,
+    transactions: Transactions,
+    ledger: Ledger,
+    affinity: Affinity,
+    /// What becomes due once the ledger's changes are in the kernel.
+    flow_checks: flows::Checks,
+    unpublished: Option<HealthChecks>,
+    health_ports: Vec<u16>,
+    next_reload: Instant,
+    next_sweep: Instant,
+}
+
+impl Worker {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        service_ranges: &[IpNet],
+        listener_state: watch::Receiver<ListenerState>,
+    ) -> Result<Self> {
+        let (netlink, mut ledger) = (Netlink::connect()?, Ledger::default());
+        ledger.replace([], shared.config.health_port.map(Item::HealthPort));
+        let mut worker = Self {
+            shared,
+            listener_state,
+            script: chains::script(service_ranges),
+            watch: Watch::start(&[PROXY_TABLE], &netlink)?,
+            netlink,
+            committer: Committer::default(),
+            transactions: Transactions::default(),
+            ledger,
+            affinity: Affinity::default(),
+            flow_checks: flows::Checks::new(),
+            // Replaces the health checks of the previous process.
+            unpublished: Some(HealthChecks::new()),
+            health_ports: Vec::new(),
+            next_reload: Instant::now(),
+            next_sweep: Instant::now(),
+        };
+        worker.select_node_port_addresses()?;
+        Ok(worker)
+    }
+
+    /// Returns only if the kernel's notifications cannot be read.
+    pub(super) fn run(mut self) -> meshwork_sys::Error {
+        loop {
+            self.shared.wake.silence();
+            if let Err(error) = self.observe_kernel() {
+                return error;
+            }
+            if *self.listener_state.borrow() == ListenerState::Open {
+                self.sync();
+            }
+            let is_busy = self.affinity.is_dirty() || self.ledger.needs_reload();
+            if let Err(error) =
+                self.watch.wait(&self.shared.wake, if is_busy { SWEEP_INTERVAL } else { RETRY_INTERVAL })
+            {
+                return error;
+            }
+        }
+    }
+
+    fn observe_kernel(&mut self) -> Result<()> {
+        let changes = self.watch.changes()?;
+        let mut is_damaged =
+            changes.firewall.iter().filter(|generation| !self.transactions.take(**generation)).count() > 0;
+        if changes.firewall_lost {
+            // A large transaction overflows every listener. Reloading for that reason would overflow those of mesh-npc,
+            // which reloads in turn, so only a missing table counts. The old socket may have lost a transaction's end.
+            self.watch = Watch::start(&[PROXY_TABLE], &self.netlink)?;
+            is_damaged = !has_table()?;
+        }
+        if is_damaged && !self.ledger.needs_reload() {
+            tracing::warn!("another program changed the table inet {PROXY_TABLE}; reloading it");
+            self.ledger.invalidate();
+        }
+        if (changes.routing || changes.firewall_lost)
+            && let Err(error) = self.select_node_port_addresses()
+        {
+            tracing::warn!(%error, "failed to update the addresses of node ports; retrying at the next routing change");
+        }
+        Ok(())
+    }
+
+    fn select_node_port_addresses(&mut self) -> Result<()> {
+        let ranges = &self.shared.config.node_port_ranges;
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        let links = self.netlink.links()?.into_iter().filter(|link| is_ours(&link.name) || link.name == IPVS_LINK);
+        let excluded = Vec::from_iter(links.map(|link| link.index));
+        let usable = self.netlink.all_addresses()?.into_iter();
+        let usable = usable.filter(|(index, address)| address.scope == Scope::Global && !excluded.contains(index));
+        let is_selected = |address: &IpAddr| ranges.iter().any(|range| range.contains(address));
+        let selected = usable.map(|(_, address)| address.net.addr()).filter(is_selected).collect();
+        lock(&self.shared.catalog).select_node_port_addresses(selected);
+        Ok(())
+    }
+
+    fn sync(&mut self) {
+        let started = Instant::now();
+        let Some(changes) = lock(&self.shared.catalog).take_changes() else { return };
+        self.absorb(changes);
+        let is_reload = self.ledger.needs_reload();
+        if is_reload && started < self.next_reload {
+            return;
+        }
+        let batch = self.ledger.take_batch();
+        if !batch.is_empty() {
+            let outcome = if is_reload { self.reload(batch) } else { self.commit(batch) };
+            self.record(&outcome, is_reload, started);
+            if outcome.is_err() {
+                self.ledger.invalidate();
+                return;
+            }
+        }
+        self.shared.flows.push(std::mem::take(&mut self.flow_checks));
+        if let Some(checks) = self.unpublished.take() {
+            self.shared.health_checks.send_replace(checks);
+        }
+        if self.affinity.is_dirty() && Instant::now() >= self.next_sweep {
+            self.sweep_affinity();
+        }
+    }
+
+    fn absorb(&mut self, changes: Changes) {
+        for change in &changes.frontends {
+            let [old, new] = [&change.before, &change.after].map(|binding| binding.iter().flat_map(|it| it.items()));
+            self.ledger.replace(old, new);
+            self.affinity.observe(change);
+            flows::observe(&mut self.flow_checks, change);
+        }
+        if let Some(checks) = changes.health_checks {
+            let old = std::mem::replace(&mut self.health_ports, checks.keys().copied().collect());
+            self.ledger.replace(old.into_iter().map(Item::HealthPort), checks.keys().copied().map(Item::HealthPort));
+            self.unpublished = Some(checks);
+        }
+    }
+
+    /// The script leaves the previous items in force, and the batch replaces them atomically.
+    fn reload(&mut self, batch: Batch) -> Result<()> {
+        let before = firewall_generation()?;
+        nft::apply(&self.script)?;
+        self.transactions.note(before, firewall_generation()?);
+        self.commit(batch)?;
+        self.affinity.distrust_all();
+        let catalog = lock(&self.shared.catalog);
+        let udp = catalog.bindings().filter(|binding| binding.frontend.protocol == UDP);
+        self.flow_checks.extend(udp.map(|binding| (binding.frontend, Some(Arc::clone(&binding.backends)))));
+        Ok(())
+    }
+
+    fn commit(&mut self, batch: Batch) -> Result<()> {
+        let (before, after) = self.committer.commit(batch)?;
+        self.transactions.note(before, after);
+        Ok(())
+    }
+
+    fn record(&mut self, outcome: &Result<()>, is_reload: bool, started: Instant) {
+        let (duration, (services, frontends)) = (started.elapsed(), lock(&self.shared.catalog).counts());
+        if is_reload {
+            // Bounds the cost of a program that keeps changing the table.
+            self.next_reload = Instant::now() + if outcome.is_ok() { duration } else { RETRY_INTERVAL };
+        }
+        let mut status = lock(&self.shared.status);
+        status.summary.busy_s += duration.as_secs_f64();
+        if let Err(error) = outcome {
+            status.summary.failures += 1;
+            if status.failure.is_none() {
+                tracing::warn!(%error, "failed to update the service proxy's table; reloading it");
+            }
+            status.failure = Some((status.failure.take().map_or(started, |(since, _)| since), error.to_string()));
+            return;
+        }
+        (status.failure, status.has_rules) = (None, true);
+        let summary = &mut status.summary;
+        (summary.synced, summary.services, summary.frontends) = (true, services, frontends);
+        summary.backends = self.ledger.backends();
+        if is_reload {
+            summary.reloads += 1;
+            tracing::info!(services, frontends, ?duration, "installed the rules of all Services");
+        } else {
+            summary.updates += 1;
+        }
+    }
+
+    fn sweep_affinity(&mut self) {
+        let started = Instant::now();
+        let batches =
+            self.affinity.sweep().inspect_err(|error| tracing::debug!(%error, "failed to list affinity entries"));
+        for batch in batches.into_iter().flatten() {
+            // The next sweep finds what a failure leaves. Notifications are read in between, because only a limited
+            // number of transactions is remembered as ours.
+            if let Err(error) = self.commit(batch).and_then(|()| self.observe_kernel()) {
+                tracing::debug!(%error, "failed to delete affinity entries");
+            }
+        }
+        self.next_sweep = Instant::now() + SWEEP_INTERVAL.max(started.elapsed());
+    }
+}
