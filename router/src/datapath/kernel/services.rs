@@ -12,6 +12,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{Batch, TableFamily, has_set};
 
+pub(super) use super::balancer::UDP;
 use super::balancer::{self, FAMILIES, HAIRPIN, Item, REFUSE, Scope, Script};
 use super::desired::Overlay;
 use super::filters::Filters;
@@ -145,10 +146,10 @@ fn skeleton(overlay: &Overlay) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::datapath::kernel::balancer::UDP;
     use crate::datapath::kernel::desired::tests::overlay;
     use crate::services::Frontend;
 
