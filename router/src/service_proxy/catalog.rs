@@ -65,6 +65,8 @@ pub(super) struct Catalog {
     claims: BTreeMap<Frontend, Vec<Arc<Binding>>>,
     health_checks: HealthChecks,
     service_count: usize,
+    /// Services that lack some of their frontends.
+    oversized: BTreeSet<ObjectKey>,
 }
 
 impl Catalog {
@@ -148,7 +150,7 @@ impl Catalog {
         let (mut before, mut has_new_checks) = (BTreeMap::new(), false);
         for key in std::mem::take(&mut self.dirty) {
             let Some(mut entry) = self.entries.remove(&key) else { continue };
-            self.rebind(&mut entry, &mut before);
+            self.rebind(&key, &mut entry, &mut before);
             has_new_checks |= self.update_health_check(&key, &mut entry);
             if entry.service.is_some() || !entry.slices.is_empty() {
                 self.entries.insert(key, entry);
@@ -160,9 +162,15 @@ impl Catalog {
     }
 
     /// Replaces a Service's claims, and records in `before` what was in force at each frontend.
-    fn rebind(&mut self, entry: &mut Entry, before: &mut BTreeMap<Frontend, Option<Arc<Binding>>>) {
-        let new = entry.service.iter().flat_map(|service| plan::bindings(service, &entry.slices, &self.site));
-        let new = new.map(Arc::new).collect();
+    fn rebind(&mut self, key: &ObjectKey, entry: &mut Entry, before: &mut BTreeMap<Frontend, Option<Arc<Binding>>>) {
+        let planned = entry.service.as_ref().map(|service| plan::bindings(service, &entry.slices, &self.site));
+        let (new, is_complete) = planned.unwrap_or((Vec::new(), true));
+        if is_complete {
+            self.oversized.remove(key);
+        } else {
+            self.oversized.insert(key.clone());
+        }
+        let new = new.into_iter().map(Arc::new).collect();
         let old = std::mem::replace(&mut entry.claims, new);
         self.service_count = self.service_count + usize::from(!entry.claims.is_empty()) - usize::from(!old.is_empty());
         for binding in old.iter().chain(&entry.claims) {
@@ -232,6 +240,12 @@ impl Catalog {
             let name = &self.site.name;
             Some(format!(
                 "there is no Node {name}, so node ports and Local traffic policies do not work; set --nickname to this Node's name"
+            ))
+        } else if let Some(ObjectKey { namespace, name }) = self.oversized.first() {
+            let (namespace, limit) = (namespace.as_deref().unwrap_or_default(), plan::MAX_ELEMENTS);
+            Some(format!(
+                "Service {namespace}/{name} needs more than {limit} map elements, so some of its addresses and ports do not \
+                 work; give it fewer of them"
             ))
         } else if selected == Some(0) {
             Some(

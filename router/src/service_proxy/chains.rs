@@ -35,7 +35,7 @@ const BASE_CHAINS: [(&str, &str); 5] = [
 
 const REMEMBER: &str = "remember";
 
-pub(super) fn script(service_ranges: &[IpNet]) -> String {
+pub(super) fn script(pod_ranges: [IpNet; 2], service_ranges: &[IpNet]) -> String {
     let mut script = Script::new(PROXY_TABLE, &SCOPES);
     BASE_CHAINS.iter().for_each(|(chain, hook)| script.base_chain(chain, hook));
     for chain in [NO_LOCAL_ENDPOINTS, UNALLOCATED] {
@@ -44,8 +44,6 @@ pub(super) fn script(service_ranges: &[IpNet]) -> String {
     }
     script.chain(REMEMBER);
     script.set(HEALTH_PORTS, format_args!("type inet_proto . inet_service;"));
-    let mark = format!("ct mark set ct mark | {HEALTH_CHECK_MARK:#x}");
-    script.rule("prerouting", format_args!("meta l4proto . th dport @{HEALTH_PORTS} {mark}"));
 
     for chain in ["delivered", "translated"] {
         script.rule(chain, format_args!("ct mark & {SERVICE_MARK:#x} != 0 goto {REMEMBER}"));
@@ -57,10 +55,13 @@ pub(super) fn script(service_ranges: &[IpNet]) -> String {
 
     script.rule("source_nat", format_args!("ct mark & {SERVICE_MARK:#x} == 0 accept"));
     script.rule("source_nat", format_args!("oifname \"lo\" accept"));
-    for (family, ip, number) in FAMILIES {
+    for ((family, ip, number), pods) in FAMILIES.into_iter().zip(pod_ranges) {
         declare(&mut script, family, number);
-        translate(&mut script, family, ip);
+        translate(&mut script, family, ip, pods);
     }
+    // Last, so that a Service with one of these port numbers cannot open the host firewall for its endpoints.
+    let mark = format!("ct mark set ct mark | {HEALTH_CHECK_MARK:#x}");
+    script.rule("prerouting", format_args!("meta l4proto . th dport @{HEALTH_PORTS} {mark}"));
     // Replies to a pod of this node return here anyway. Those to other clients might take another path.
     script.rule("source_nat", format_args!("iifname != \"{POD_LINK_PREFIX}*\" masquerade fully-random"));
     script.finish()
@@ -77,7 +78,7 @@ fn declare(script: &mut Script, family: Family, number: u8) {
     SCOPES.iter().for_each(|scope| script.item_chain(&scope.affinity_chain(family)));
 }
 
-fn translate(script: &mut Script, family: Family, ip: &str) {
+fn translate(script: &mut Script, family: Family, ip: &str, pods: IpNet) {
     let frontend = format!("{ip} daddr . meta l4proto . th dport");
     let [service, external] = ["service", "external"].map(|base| named(base, family));
     script.chain(&service);
@@ -86,8 +87,9 @@ fn translate(script: &mut Script, family: Family, ip: &str) {
         script.rule(chain, format_args!("{frontend} @{} goto {service}", Class::All.set(family)));
         script.rule(chain, format_args!("{ip} daddr @{} goto {REFUSE}", named(CLUSTER_IPS, family)));
     }
-    let (is_external, local) =
-        (format!("meta iif != 0 iifname != \"{POD_LINK_PREFIX}*\""), Class::ExternalLocal.set(family));
+    // With node encryption, the pods of other nodes arrive with their own addresses.
+    let is_external = format!("meta iif != 0 iifname != \"{POD_LINK_PREFIX}*\" {ip} saddr != {pods}");
+    let local = Class::ExternalLocal.set(family);
     script.rule(&service, format_args!("jump {}", named(SOURCE_RANGES, family)));
     script.rule(&service, format_args!("{frontend} @{} goto {REFUSE}", Class::WithoutEndpoints.set(family)));
     script.rule(&service, format_args!("ct mark set ct mark | {SERVICE_MARK:#x}"));

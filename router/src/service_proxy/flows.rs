@@ -24,10 +24,9 @@ pub(super) fn observe(checks: &mut Checks, change: &Change) {
     if change.frontend.protocol != UDP {
         return;
     }
-    let is_harmless = change.before.as_ref().zip(change.after.as_ref()).is_some_and(|(before, after)| {
-        before.backends.serving.iter().all(|backend| after.backends.serving.binary_search(backend).is_ok())
-    });
-    if !is_harmless || checks.contains_key(&change.frontend) {
+    // An added backend counts too, because it has to replace the list in a check that is still queued.
+    let both = change.before.as_ref().zip(change.after.as_ref());
+    if both.is_none_or(|(before, after)| before.backends.serving != after.backends.serving) {
         checks.insert(change.frontend, change.after.as_ref().map(|after| Arc::clone(&after.backends)));
     }
 }

@@ -72,6 +72,8 @@ pub(super) async fn serve(shared: Arc<Shared>, file: PathBuf) {
         }
         let must_retry = fault.is_some();
         lock(&shared.status).listener_fault = fault;
+        lock(&shared.status).bound_ports = listeners.keys().copied().collect();
+        shared.wake.ring();
         tokio::select! {
             () = sleep(RETRY_INTERVAL), if must_retry => {}
             _ = checks.changed() => {

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::service_proxy::{ProxyFrontend, ProxySummary};
 use meshwork_kubernetes::{DiskCache, Monitor};
 use meshwork_supervisor as supervisor;
-use meshwork_sys::netlink::{TableFamily, firewall_table};
+use meshwork_sys::netlink::{Family, TableFamily, firewall_table, has_set};
 use meshwork_sys::wake::Wake;
 use meshwork_sys::{Error, Result, nft};
 use meshwork_wire::service::protocol_name;
@@ -82,6 +82,8 @@ struct Status {
     has_rules: bool,
     /// Since when and why the kernel has refused changes.
     failure: Option<(Instant, String)>,
+    /// The health ports on which this process listens.
+    bound_ports: Vec<u16>,
     flow_fault: Option<String>,
     listener_fault: Option<String>,
     kube_proxy_fault: Option<String>,
@@ -105,15 +107,16 @@ impl ServiceProxy {
         node: NodeHandle,
         listener_state: watch::Receiver<ListenerState>,
     ) -> Result<Option<Self>> {
-        let has_rules = has_table()?;
         let Some(settings) = settings else {
-            if has_rules {
+            if has_table()? {
                 nft::delete_table("inet", PROXY_TABLE)?;
                 tracing::info!("removed the rules of the service proxy, which is off");
             }
             Self::remove_files(config);
             return Ok(None);
         };
+        // The first batch creates the maps.
+        let has_rules = has_set(TableFamily::Inet, PROXY_TABLE, &Scope::Cluster.affinity_map(Family::V4))?;
         let refused = |source| Error::refused("start the service proxy", source);
         let file = health_checks::file(&config.socket);
         let shared = Arc::new(Shared {
@@ -125,7 +128,8 @@ impl ServiceProxy {
             health_checks: watch::Sender::new(health_checks::load(&file)),
             status: Mutex::new(Status { has_rules, ..Status::default() }),
         });
-        let worker = Worker::new(Arc::clone(&shared), &config.service_ranges, listener_state)?;
+        let script = chains::script([config.range4.into(), config.range6.into()], &config.service_ranges);
+        let worker = Worker::new(Arc::clone(&shared), script, listener_state)?;
         supervisor::spawn_thread("proxy-rules", || supervisor::stopped("service proxy", worker.run()))
             .map_err(refused)?;
         let own = Arc::clone(&shared);

@@ -32,6 +32,7 @@ pub(super) const SERVICE_FIELDS: &[&str] = &[
 
 pub(super) const SLICE_FIELDS: &[&str] = &[
     "metadata.labels",
+    "addressType",
     "endpoints.addresses",
     "endpoints.conditions",
     "endpoints.nodeName",
@@ -177,18 +178,20 @@ impl Port {
 
 /// The server writes `null` for these lists if they are empty.
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct Slice {
     pub(super) metadata: Metadata,
+    address_type: String,
     pub(super) endpoints: Option<Vec<Endpoint>>,
     pub(super) ports: Option<Vec<Port>>,
 }
 
 impl Slice {
-    /// Takes the Service's key out of the labels, which are not needed afterwards.
+    /// Takes the Service's key out of the labels, which are not needed afterwards. A slice of host names has no owner: a
+    /// name may look like an address that the API server would refuse, such as a link-local one.
     pub(super) fn take_owner(&mut self) -> Option<ObjectKey> {
         let name = std::mem::take(&mut self.metadata.labels).remove("kubernetes.io/service-name")?;
-        Some(ObjectKey { namespace: self.metadata.namespace.clone(), name })
+        (self.address_type != "FQDN").then(|| ObjectKey { namespace: self.metadata.namespace.clone(), name })
     }
 }
 

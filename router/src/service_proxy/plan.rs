@@ -13,6 +13,11 @@ use crate::services::Frontend;
 
 const LOCAL: &str = "Local";
 
+/// Bounds the memory of one Service, whose addresses, ports and endpoints multiply. A frontend counts as its endpoints and
+/// source ranges, plus [`FRONTEND_ELEMENTS`].
+pub(super) const MAX_ELEMENTS: usize = 262_144;
+const FRONTEND_ELEMENTS: usize = 4;
+
 /// What a plan needs to know about this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Site {
@@ -120,33 +125,50 @@ impl Binding {
     }
 }
 
-/// The frontends of a Service, in the families of its cluster IPs.
-pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site) -> Vec<Binding> {
-    let mut bindings = Vec::new();
-    for cluster_ip in service.cluster_ips() {
-        let family = Family::of(cluster_ip);
+/// The frontends of a Service in the families of its cluster IPs, and whether all fit in [`MAX_ELEMENTS`].
+pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site) -> (Vec<Binding>, bool) {
+    let (mut bindings, mut room) = (Vec::new(), MAX_ELEMENTS);
+    let mut add = |kind: Kind, frontend: Frontend, backends: &Arc<Backends>| -> Option<()> {
+        let source_ranges =
+            if kind == Kind::LoadBalancer { source_ranges(service, frontend.address, site) } else { None };
+        let elements = FRONTEND_ELEMENTS + backends.serving.len() + source_ranges.as_ref().map_or(0, Vec::len);
+        room = room.checked_sub(elements)?;
+        let (service, backends) = (Arc::clone(service), Arc::clone(backends));
+        bindings.push(Binding { frontend, service, kind, backends, source_ranges });
+        Some(())
+    };
+    let is_complete = visit_frontends(service, slices, site, &mut add).is_some();
+    (bindings, is_complete)
+}
+
+/// Visits the cluster IPs first, and stops when `add` returns `None`.
+fn visit_frontends(
+    service: &Service,
+    slices: &[Slice],
+    site: &Site,
+    mut add: impl FnMut(Kind, Frontend, &Arc<Backends>) -> Option<()>,
+) -> Option<()> {
+    let mut ports = Vec::new();
+    for address in service.cluster_ips() {
         for port in &service.spec.ports {
             let (Some(protocol), Some(number)) = (port.protocol(), port.number()) else { continue };
-            let backends = Arc::new(backends(&endpoints(slices, port, family), site));
-            let node_ports = port.node_port().into_iter().flat_map(|node_port| {
-                site.node_port_addresses.iter().map(move |address| (Kind::NodePort, *address, node_port))
-            });
-            let frontends = node_ports
-                .chain([(Kind::ClusterIp, cluster_ip, number)])
-                .chain(service.load_balancer_ips().map(|address| (Kind::LoadBalancer, address, number)))
-                .chain(service.external_ips().map(|address| (Kind::ExternalIp, address, number)));
-            for (kind, address, port) in frontends.filter(|(_, address, _)| Family::of(*address) == family) {
-                bindings.push(Binding {
-                    frontend: Frontend { address, protocol, port },
-                    service: Arc::clone(service),
-                    kind,
-                    backends: Arc::clone(&backends),
-                    source_ranges: source_ranges(service, address, site).filter(|_| kind == Kind::LoadBalancer),
-                });
-            }
+            let frontend = Frontend { address, protocol, port: number };
+            let chosen = Arc::new(backends(&endpoints(slices, port, Family::of(address)), site));
+            add(Kind::ClusterIp, frontend, &chosen)?;
+            ports.push((frontend, port.node_port(), chosen));
         }
     }
-    bindings
+    let mut others = BTreeSet::from_iter(site.node_port_addresses.iter().map(|address| (Kind::NodePort, *address)));
+    others.extend(service.load_balancer_ips().map(|address| (Kind::LoadBalancer, address)));
+    others.extend(service.external_ips().map(|address| (Kind::ExternalIp, address)));
+    let (v4, v6): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, address)| address.is_ipv4());
+    for (frontend, node_port, chosen) in ports {
+        for &(kind, address) in if frontend.address.is_ipv4() { &v4 } else { &v6 } {
+            let Some(port) = (if kind == Kind::NodePort { node_port } else { Some(frontend.port) }) else { continue };
+            add(kind, Frontend { address, port, ..frontend }, &chosen)?;
+        }
+    }
+    Some(())
 }
 
 /// The ready endpoints on this node, for the health check. A dual-stack pod counts once.

@@ -125,6 +125,32 @@ fn source_ranges_are_merged_and_fail_closed() {
 }
 
 #[test]
+fn a_slice_of_host_names_is_ignored() {
+    let mut catalog = catalog();
+    catalog.on_service(put(service(1, json!({}))));
+    for (address_type, count) in [("IPv4", 1), ("FQDN", 0)] {
+        let mut object = slice("a", 1, 1, vec![json!({})]);
+        object["addressType"] = json!(address_type);
+        catalog.on_slice(put(object));
+        catalog.take_changes();
+        assert_eq!(catalog.binding(frontend("10.96.0.1:80")).unwrap().backends.serving.len(), count);
+    }
+}
+
+#[test]
+fn an_oversized_service_keeps_its_cluster_ip_and_is_reported() {
+    let mut catalog = catalog();
+    let addresses = Vec::from_iter((0..2000).map(|number| format!("198.18.{}.{}", number / 256, number % 256)));
+    catalog.on_service(put(service(1, json!({ "externalIPs": addresses }))));
+    catalog.on_slice(put(slice("a", 1, 1, vec![json!({}); 250])));
+    assert!(catalog.take_changes().unwrap().frontends.len() < 2000);
+    assert!(catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.fault().unwrap().contains("map elements"));
+    catalog.on_slice(gone("a"));
+    assert_eq!(catalog.take_changes().unwrap().frontends.len(), 2002);
+    assert_eq!(catalog.fault(), None);
+}
+
+#[test]
 fn a_change_replans_only_its_own_service() {
     let mut catalog = catalog();
     for number in 1..=100 {

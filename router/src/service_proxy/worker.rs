@@ -4,16 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use meshwork_sys::netlink::{Batch, Committer, Netlink, Scope, Transactions, Watch, firewall_generation};
-use meshwork_sys::{Result, nft};
+use meshwork_sys::{Result, nft, sysctl};
 use tokio::sync::watch;
 
 use super::affinity::Affinity;
 use super::catalog::{Changes, HealthChecks};
 use super::kube_proxy::IPVS_LINK;
 use super::ledger::Ledger;
-use super::{Shared, chains, flows, has_table, lock};
+use super::{Shared, flows, has_table, lock};
 use crate::datapath::kernel::balancer::{Item, UDP};
 use crate::datapath::kernel::{PROXY_TABLE, is_ours};
 use crate::listener::ListenerState;
@@ -23,6 +22,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest pause between two sweeps of the affinity maps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shortest time between two reloads after lost notifications. A reload can overflow mesh-npc's socket, and the reverse.
+const PRECAUTION_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Before Linux 6.1, an out-of-window segment would otherwise skip NAT, and the receiver would reset the connection.
+const BE_LIBERAL: &str = "net.netfilter.nf_conntrack_tcp_be_liberal";
 
 pub(super) struct Worker {
     shared: Arc<Shared>,
@@ -38,7 +43,16 @@ pub(super) struct Worker {
     /// What becomes due once the ledger's changes are in the kernel.
     flow_checks: flows::Checks,
     unpublished: Option<HealthChecks>,
+    /// The health ports that are marked for the host firewall.
     health_ports: Vec<u16>,
+    /// The table's fixed parts are missing. They are installed even before the first list, to keep connections to Services
+    /// off the default route.
+    needs_script: bool,
+    /// Lost notifications may have hidden a change by another program.
+    is_suspect: bool,
+    next_precaution: Instant,
+    /// Deletions of affinity entries. One is committed per pass, so that updates need not wait for all.
+    sweep: Vec<Batch>,
     next_reload: Instant,
     next_sweep: Instant,
 }
@@ -46,25 +60,28 @@ pub(super) struct Worker {
 impl Worker {
     pub(super) fn new(
         shared: Arc<Shared>,
-        service_ranges: &[IpNet],
+        script: String,
         listener_state: watch::Receiver<ListenerState>,
     ) -> Result<Self> {
-        let (netlink, mut ledger) = (Netlink::connect()?, Ledger::default());
-        ledger.replace([], shared.config.health_port.map(Item::HealthPort));
+        let netlink = Netlink::connect()?;
         let mut worker = Self {
             shared,
             listener_state,
-            script: chains::script(service_ranges),
+            script,
             watch: Watch::start(&[PROXY_TABLE], &netlink)?,
             netlink,
             committer: Committer::default(),
             transactions: Transactions::default(),
-            ledger,
+            ledger: Ledger::default(),
             affinity: Affinity::default(),
             flow_checks: flows::Checks::new(),
             // Replaces the health checks of the previous process.
             unpublished: Some(HealthChecks::new()),
             health_ports: Vec::new(),
+            needs_script: !has_table()?,
+            is_suspect: false,
+            next_precaution: Instant::now(),
+            sweep: Vec::new(),
             next_reload: Instant::now(),
             next_sweep: Instant::now(),
         };
@@ -82,10 +99,14 @@ impl Worker {
             if *self.listener_state.borrow() == ListenerState::Open {
                 self.sync();
             }
-            let is_busy = self.affinity.is_dirty() || self.ledger.needs_reload();
-            if let Err(error) =
-                self.watch.wait(&self.shared.wake, if is_busy { SWEEP_INTERVAL } else { RETRY_INTERVAL })
-            {
+            let limit = if !self.sweep.is_empty() && !self.ledger.needs_reload() {
+                Duration::ZERO
+            } else if self.affinity.is_dirty() || self.ledger.needs_reload() {
+                SWEEP_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
+            if let Err(error) = self.watch.wait(&self.shared.wake, limit) {
                 return error;
             }
         }
@@ -96,13 +117,21 @@ impl Worker {
         let mut is_damaged =
             changes.firewall.iter().filter(|generation| !self.transactions.take(**generation)).count() > 0;
         if changes.firewall_lost {
-            // A large transaction overflows every listener. Reloading for that reason would overflow those of mesh-npc,
-            // which reloads in turn, so only a missing table counts. The old socket may have lost a transaction's end.
+            // A large transaction overflows every listener. The old socket may have lost a transaction's end.
             self.watch = Watch::start(&[PROXY_TABLE], &self.netlink)?;
-            is_damaged = !has_table()?;
+            is_damaged |= !self.needs_script && !has_table()?;
+            self.is_suspect |= !self.transactions.stands(firewall_generation()?);
         }
-        if is_damaged && !self.ledger.needs_reload() {
+        if is_damaged {
             tracing::warn!("another program changed the table inet {PROXY_TABLE}; reloading it");
+            self.ledger.invalidate();
+            self.needs_script = true;
+            // Inherited rules cannot be restored before the first list.
+            let mut status = lock(&self.shared.status);
+            status.has_rules = status.summary.synced && status.has_rules;
+        }
+        if self.is_suspect && !self.ledger.needs_reload() && Instant::now() >= self.next_precaution {
+            self.next_precaution = Instant::now() + PRECAUTION_INTERVAL;
             self.ledger.invalidate();
         }
         if (changes.routing || changes.firewall_lost)
@@ -130,7 +159,17 @@ impl Worker {
 
     fn sync(&mut self) {
         let started = Instant::now();
-        let Some(changes) = lock(&self.shared.catalog).take_changes() else { return };
+        let changes = lock(&self.shared.catalog).take_changes();
+        let Some(changes) = changes else {
+            if self.needs_script
+                && started >= self.next_reload
+                && let Err(error) = self.apply_script()
+            {
+                tracing::warn!(%error, "failed to create the service proxy's table; retrying");
+                self.next_reload = Instant::now() + RETRY_INTERVAL;
+            }
+            return;
+        };
         self.absorb(changes);
         let is_reload = self.ledger.needs_reload();
         if is_reload && started < self.next_reload {
@@ -149,9 +188,7 @@ impl Worker {
         if let Some(checks) = self.unpublished.take() {
             self.shared.health_checks.send_replace(checks);
         }
-        if self.affinity.is_dirty() && Instant::now() >= self.next_sweep {
-            self.sweep_affinity();
-        }
+        self.sweep_affinity();
     }
 
     fn absorb(&mut self, changes: Changes) {
@@ -161,18 +198,32 @@ impl Worker {
             self.affinity.observe(change);
             flows::observe(&mut self.flow_checks, change);
         }
-        if let Some(checks) = changes.health_checks {
-            let old = std::mem::replace(&mut self.health_ports, checks.keys().copied().collect());
-            self.ledger.replace(old.into_iter().map(Item::HealthPort), checks.keys().copied().map(Item::HealthPort));
-            self.unpublished = Some(checks);
+        if changes.health_checks.is_some() {
+            self.unpublished = changes.health_checks;
         }
+        let status = lock(&self.shared.status);
+        if status.bound_ports != self.health_ports {
+            let old = std::mem::replace(&mut self.health_ports, status.bound_ports.clone());
+            let new = self.health_ports.iter().copied();
+            self.ledger.replace(old.into_iter().map(Item::HealthPort), new.map(Item::HealthPort));
+        }
+    }
+
+    fn apply_script(&mut self) -> Result<()> {
+        let before = firewall_generation()?;
+        nft::apply(&self.script)?;
+        self.transactions.note(before, firewall_generation()?);
+        self.needs_script = false;
+        if let Err(error) = sysctl::write(BE_LIBERAL, "1") {
+            tracing::warn!(%error, "failed to set {BE_LIBERAL}; set it to 1 on kernels before 6.1");
+        }
+        Ok(())
     }
 
     /// The script leaves the previous items in force, and the batch replaces them atomically.
     fn reload(&mut self, batch: Batch) -> Result<()> {
-        let before = firewall_generation()?;
-        nft::apply(&self.script)?;
-        self.transactions.note(before, firewall_generation()?);
+        self.is_suspect = false;
+        self.apply_script()?;
         self.commit(batch)?;
         self.affinity.distrust_all();
         let catalog = lock(&self.shared.catalog);
@@ -215,17 +266,20 @@ impl Worker {
         }
     }
 
+    /// The next listing finds what a failure leaves.
     fn sweep_affinity(&mut self) {
         let started = Instant::now();
-        let batches =
-            self.affinity.sweep().inspect_err(|error| tracing::debug!(%error, "failed to list affinity entries"));
-        for batch in batches.into_iter().flatten() {
-            // The next sweep finds what a failure leaves. Notifications are read in between, because only a limited
-            // number of transactions is remembered as ours.
-            if let Err(error) = self.commit(batch).and_then(|()| self.observe_kernel()) {
-                tracing::debug!(%error, "failed to delete affinity entries");
+        if self.sweep.is_empty() && self.affinity.is_dirty() && started >= self.next_sweep {
+            match self.affinity.sweep() {
+                Ok(batches) => self.sweep = batches,
+                Err(error) => tracing::debug!(%error, "failed to list affinity entries"),
             }
+            self.next_sweep = Instant::now() + SWEEP_INTERVAL.max(started.elapsed());
         }
-        self.next_sweep = Instant::now() + SWEEP_INTERVAL.max(started.elapsed());
+        if let Some(batch) = self.sweep.pop()
+            && let Err(error) = self.commit(batch)
+        {
+            tracing::debug!(%error, "failed to delete affinity entries");
+        }
     }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::peers::{Server, ask, expect, expect_status};
 use super::{Cluster, at, cluster_ips as ips, flags, numbered};
-use crate::services::{endpoint, slice};
+use crate::services::{endpoint, service, slice};
 use crate::support::{wait_until, wait_until_healthy};
 
 #[track_caller]
@@ -67,6 +67,12 @@ pub(super) fn host_firewall(cluster: &Cluster<'_>) {
     expect_status(outside, at(h1.underlay(), 10_256)[0], "/healthz", "200");
     expect_status(outside, at(h1.underlay(), 31_000)[0], "/", "200");
     expect(outside, port, "dropped");
+    let disguised = json!({ "clusterIP": "10.96.0.30", "ports": [{ "name": "tcp", "port": 10_256 }] });
+    cluster.api.apply(&slice("disguised", "IPv4", &[endpoint(h1.underlay()[0], h1)])).unwrap();
+    cluster.api.apply(&service("disguised", &disguised)).unwrap();
+    let to = [SocketAddr::from(([10, 96, 0, 30], 10_256))];
+    wait_until("the Service", || cluster.summary().services == 7);
+    expect(cluster.client.namespace(), to, "dropped");
     point_at(h2);
     expect(outside, port, "h2");
 }
