@@ -44,6 +44,31 @@ routeKeepSource: false
 # Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
 acceptRoutes: []
 
+# Announce pod prefixes and Service addresses to routers; see docs/guides/bgp.md. BGP is off without peers.
+bgp:
+  # Each has an address and an as, and optionally localAs, nodes (subnets or node names), passwordKey, multihop, communities,
+  # source, nextHops and port. For example:
+  #   - { address: 10.1.0.1, as: 64601, localAs: 64701, nodes: [10.1.0.0/24], passwordKey: rack1 }
+  peers: []
+  # The nodes' AS number, for peers without localAs. Quote asdot notation.
+  as: ""
+  # Required consent: these CIDRs outside the mesh may reach the announced addresses, unencrypted.
+  allowUnencrypted: []
+  # These may reach only external IPs and LoadBalancer addresses.
+  allowUnencryptedServices: []
+  communities: []
+  # A Secret in this namespace with the TCP MD5 passwords, under the peers' passwordKey.
+  passwordSecret: ""
+  # Announce the Service addresses of each kind that lie in these ranges.
+  clusterIPs: []
+  externalIPs: []
+  loadBalancerIPs: []
+  # Announce only Service addresses.
+  noPods: false
+  # In seconds; 30 and 120 by default. A restartTime of 0 disables graceful restart.
+  holdTime: ""
+  restartTime: ""
+
 # For networks that block UDP; see docs/guides/tcp-fallback.md.
 tcpFallback:
   # Accept members on this TCP port of every node, such as 443. 0 disables the listener.

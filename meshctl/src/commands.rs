@@ -57,6 +57,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Trace(arguments) => crate::trace::run(global, arguments),
         Command::Floating => show(global, &client, table::floating),
         Command::Pool { command } => crate::pool::run(global, &client, command.as_ref()),
+        Command::Bgp => show(global, &client, table::bgp),
         Command::Routes => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
         Command::Token(command) => done(crate::token::run(global, &client, command)),

@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Peer and cluster", &["connect", "forget", "peer", "rmpeer", "drain", "clusters", "cluster"]),
-    ("Pod and address", &["ps", "attach", "detach", "expose", "hide", "ipam", "pool", "floating", "routes"]),
+    ("Pod and address", &["ps", "attach", "detach", "expose", "hide", "ipam", "pool", "floating", "routes", "bgp"]),
     ("DNS, service and policy", &["dns", "services", "service", "policy", "multicast"]),
     ("Other", &["version", "completion"]),
 ];

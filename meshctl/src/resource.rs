@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
-    ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast, PathsReport,
-    PeerState, Peers, RouteState, Status, SubnetRoutes,
+    Bgp, BgpState, ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast,
+    PathsReport, PeerState, Peers, RouteState, Status, SubnetRoutes,
 };
 use meshwork_api::service::Services;
 use serde::Serialize;
@@ -101,6 +101,17 @@ impl Resource for SubnetRoutes {
         let is_unused = self.routes.iter().all(|route| route.state == RouteState::Unused);
         let problem = self.problems.first().map(|problem| format!("working subnet routes: {problem}"));
         problem.or_else(|| is_unused.then(|| "an accepted or advertised subnet route".to_owned()))
+    }
+}
+
+impl Resource for Bgp {
+    const ROUTE: &str = "/v1/bgp";
+
+    fn awaited(&self) -> Option<String> {
+        let pending = self.sessions.iter().find(|session| session.state != BgpState::Established);
+        let problem = self.problems.first().map(|problem| format!("working BGP: {problem}"));
+        (problem.or_else(|| pending.map(|session| format!("the BGP session with {}", session.peer))))
+            .or_else(|| self.sessions.is_empty().then(|| "a BGP peer for this node".to_owned()))
     }
 }
 

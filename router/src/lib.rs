@@ -14,10 +14,11 @@
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
-//! [`api`], [`tasks`], `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
 pub mod api;
+mod bgp;
 mod compat;
 pub mod config;
 #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! Core request and response types. Scripts depend on them, so fields are never renamed.
 
+mod bgp;
 mod clusters;
 mod floating;
 mod links;
@@ -14,6 +15,7 @@ mod tcp_fallback;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+pub use bgp::{Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState, BgpSummary};
 pub use clusters::{Cluster, ClusterMember, ClusterName, ClusterSecret, ClusterState, Clusters, RevokedCluster};
 pub use floating::{FloatingAddress, FloatingAddresses, FloatingLeaseRequest, FloatingPod, MAX_FLOATING_PER_POD};
 use ipnet::{IpNet, Ipv4Net};

@@ -47,6 +47,12 @@ impl Injector {
         Self(Entry::Host)
     }
 
+    /// Whether packets arrive on a link, so that forwarding them lowers their TTL.
+    #[must_use]
+    pub const fn is_on_link(&self) -> bool {
+        matches!(self.0, Entry::Link(..))
+    }
+
     /// Sends an IP packet that is addressed to `destination`. A drop by the firewall is not an error.
     pub fn send(&self, packet: &[u8], destination: IpAddr) -> Result<()> {
         let sent = match &self.0 {

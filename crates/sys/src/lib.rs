@@ -35,6 +35,7 @@ pub mod packet;
 pub mod process;
 mod sockopt;
 pub mod sysctl;
+pub mod tcp;
 pub mod timer;
 pub mod tun;
 pub mod udp;

@@ -33,7 +33,7 @@ pub(crate) fn attach_program(socket: impl AsFd, option: libc::c_int, program: &[
     set(socket, libc::SOL_SOCKET, option, &libc::sock_fprog { len, filter: program.as_ptr().cast_mut() })
 }
 
-fn set<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
+pub(crate) fn set<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
     // SAFETY: the value is readable for the given length during the call, and the kernel only copies from it.
     let result = unsafe { libc::setsockopt(fd, level, option, std::ptr::from_ref(value).cast(), size_of::<T>() as _) };

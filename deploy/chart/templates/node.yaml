@@ -90,6 +90,9 @@ spec:
         {{- with (.Values.tcpFallback).proxySecret }}
         - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
         {{- end }}
+        {{- if (.Values.bgp).peers }}
+        {{- include "bgp-variables" .Values.bgp | trim | nindent 8 }}
+        {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
         {{- end }}
@@ -140,6 +143,9 @@ spec:
         - { name: xtables-lock, mountPath: /run/xtables.lock }
         - { name: tun, mountPath: /dev/net/tun }
         - { name: settings, mountPath: /host/proc/sys/net }
+        {{- if (.Values.bgp).passwordSecret }}
+        - { name: bgp-passwords, mountPath: /etc/meshwork/bgp, readOnly: true }
+        {{- end }}
         # Pod network namespaces, to detect deleted pods.
         - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer, readOnly: true }
       # Adds and removes peers as Nodes change, and installs the CNI configuration once meshd is ready.
@@ -176,3 +182,7 @@ spec:
       - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
       - { name: settings, hostPath: { path: /proc/sys/net, type: Directory } }
       - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
+      {{- with (.Values.bgp).passwordSecret }}
+      # Optional, so that a missing Secret fails the sessions and not the pod network.
+      - { name: bgp-passwords, secret: { secretName: {{ quote . }}, defaultMode: 0400, optional: true } }
+      {{- end }}

@@ -156,6 +156,10 @@ pub(crate) enum Command {
     ///
     /// With --wait, waits until a route is up or advertised and no problem is reported.
     Routes,
+    /// List BGP sessions and announced prefixes
+    ///
+    /// With --wait, waits until every session is established.
+    Bgp,
     /// List floating addresses, their holders and the pods that declare them
     ///
     /// With --wait, waits until every floating address has a holder.

@@ -44,6 +44,7 @@ const READ_ONLY: &[(&str, &[&str])] = &[
     ("paths", &[]),
     ("netcheck", &[]),
     ("routes", &[]),
+    ("bgp", &[]),
     ("floating", &[]),
     ("events", &[]),
     ("version", &[]),

@@ -14,7 +14,7 @@ use super::{Content, ReportArguments, Source};
 use crate::table::{self, Width};
 
 /// Routes below `/v1`. Responses are stored unparsed, which keeps the fields of a newer daemon.
-const ROUTES: [&str; 18] = [
+const ROUTES: [&str; 19] = [
     "version",
     "status",
     "health",
@@ -24,6 +24,7 @@ const ROUTES: [&str; 18] = [
     "links",
     "paths",
     "routes",
+    "bgp",
     "ipam",
     "ipam/check",
     "pods",

@@ -87,7 +87,8 @@ pub(crate) fn paths(report: &PathsReport, width: Width) -> String {
     ];
     let wide_only = ["JITTER", "CIPHER", "HANDSHAKE", "SENT", "RECEIVED", "CANDIDATES"];
     let table = |paths: &[&Path]| columns_for(width, header, &wide_only, paths.iter().copied().map(row));
-    by_cluster(&response.paths, |path| &path.cluster, table)
+    let outside = report.bgp.as_ref().map(|bgp| format!("outside the mesh (BGP): {}\n", super::bgp::summary(bgp)));
+    by_cluster(&response.paths, |path| &path.cluster, table) + &outside.unwrap_or_default()
 }
 
 /// Measurements older than this many seconds are shown with their age.

@@ -2,6 +2,7 @@
 //!
 //! Columns and labels follow `weave status`. Control characters in text from other nodes are replaced.
 
+mod bgp;
 mod check;
 mod clusters;
 mod dns;
@@ -24,6 +25,7 @@ mod trace;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+pub(crate) use bgp::bgp;
 pub(crate) use check::{findings, installation, reclaimed};
 pub(crate) use clusters::{clusters, revocation};
 use comfy_table::{Table, presets};

@@ -41,6 +41,7 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
     text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
+    text.lines("BGP", report.bgp.as_ref().map(super::bgp::summary));
     text.line("Overlay", list(&response.overlay));
     text.line("Exposed", if response.exposed { "yes" } else { "no" });
     text.line("MTU", response.mtu.to_string());

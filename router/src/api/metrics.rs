@@ -85,6 +85,7 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
         dns_metrics::register(&mut registry, names);
     }
     subnet_routes::register(&mut registry, node.subnet_metrics().await.ok().flatten());
+    super::bgp::register(&mut registry, &node.bgp().await.unwrap_or_default());
     match encode(&mut text, &registry) {
         Ok(()) => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -3,6 +3,7 @@
 //! Handlers only call the event loop, the allocator or the kernel thread and return the shared models. Only root can
 //! open the socket.
 
+mod bgp;
 mod connectivity;
 mod context;
 mod dns;

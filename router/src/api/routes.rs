@@ -76,6 +76,7 @@ fn router(context: Context) -> Router {
         .route("/v1/netcheck", post(netcheck::netcheck))
         .route("/v1/trace", post(super::trace::run))
         .route("/v1/routes", get(super::subnet_routes::list))
+        .route("/v1/bgp", get(super::bgp::show))
         .route("/v1/floating", get(super::floating::list))
         .route("/v1/multicast", get(multicast))
         .route("/v1/connectivity", post(connectivity::forward))
@@ -127,6 +128,7 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.node_encryption = Some(services.node.encrypts_node_traffic().await?);
     report.datapath_workers = Some(services.node.datapath_workers().await?);
     report.tcp_fallback = Some(services.node.tcp_fallback().await?);
+    report.bgp = services.node.bgp().await?.summary();
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {
@@ -197,7 +199,9 @@ async fn links(State(services): State<Services>) -> Reply<MeshLinks> {
 }
 
 async fn paths(State(services): State<Services>) -> Reply<PathsReport> {
-    Ok(Json(services.node.paths().await?))
+    let mut report = services.node.paths().await?;
+    report.bgp = services.node.bgp().await?.summary();
+    Ok(Json(report))
 }
 
 async fn multicast(State(services): State<Services>) -> Reply<Multicast> {

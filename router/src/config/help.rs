@@ -11,6 +11,7 @@ pub(super) const DNS: &str = "DNS";
 pub(super) const MONITORING: &str = "Logging and metrics";
 pub(super) const POD_NETWORK: &str = "Pod network";
 pub(super) const SUBNET_ROUTES: &str = "Subnet routes";
+pub(super) const BGP: &str = "BGP";
 pub(super) const HOST_FIREWALL: &str = "Host firewall";
 
 pub(super) const FOOTER: &str = "\

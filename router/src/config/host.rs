@@ -77,6 +77,8 @@ pub struct HostSettings {
     #[command(flatten)]
     pub(crate) subnets: SubnetSettings,
     #[command(flatten)]
+    pub(crate) bgp: super::bgp::BgpSettings,
+    #[command(flatten)]
     pub(crate) tcp: super::TcpSettings,
 }
 
@@ -117,7 +119,7 @@ pub enum HostForwarding {
     Allow,
 }
 
-fn source(text: &str) -> Result<IpNet, &'static str> {
+pub(super) fn source(text: &str) -> Result<IpNet, &'static str> {
     let prefix = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     prefix.map(|prefix| prefix.trunc()).map_err(|_| "expected an IP address or a CIDR such as 192.0.2.0/24")
 }

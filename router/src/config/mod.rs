@@ -2,6 +2,8 @@
 //!
 //! [`flags`] declares the settings. Invalid or contradictory values are rejected here, before the host is modified.
 
+mod bgp;
+mod bgp_peer;
 mod datapath;
 mod defaults;
 mod dns;
@@ -27,6 +29,10 @@ use meshwork_api::policy::PolicyWait;
 use meshwork_ipam::Pools;
 use meshwork_wire::record::Encryption;
 
+pub(crate) use bgp::{BgpConfig, OutsideAccess};
+#[doc(hidden)]
+pub use bgp_peer::check_bgp_peer;
+pub(crate) use bgp_peer::{BgpPeer, NodeSelector};
 pub use datapath::{DatapathSettings, Dscp, PortSpreading};
 pub use defaults::*;
 pub use dns::is_for_dns;

@@ -95,7 +95,7 @@ impl fmt::Display for AcceptRule {
     }
 }
 
-fn prefix(text: &str) -> Result<IpNet, String> {
+pub(super) fn prefix(text: &str) -> Result<IpNet, String> {
     let text = text.trim();
     let prefix = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let prefix = prefix.map_err(|_| "expected an IP address or a CIDR such as 192.0.2.0/24")?;

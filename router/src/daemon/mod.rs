@@ -84,8 +84,10 @@ pub fn main(flags: Flags) -> Result<(), StartError> {
 pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }: Settings) -> Result<(), StartError> {
     host.validate()?;
     let is_idle = flags.idle;
+    let kubernetes = meshwork_kubernetes::Server::find(flags.kubeconfig.as_deref());
     let mut config = flags.resolve(&host_name())?;
     host.migration.apply(&mut config)?;
+    let bgp = host.bgp.resolve(&config.overlay_ranges(), kubernetes)?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
     if is_idle {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -100,6 +102,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     require_capabilities()?;
     if config.purge {
         purge_everything()?;
+        crate::bgp::purge(&config)?;
         leftovers::remove_runtime_files(&config.socket);
         leftovers::remove_caches(&config.socket, &config.state_dir);
         leftovers::report_sysctls();
@@ -113,7 +116,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), log))
+    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), bgp, log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -174,6 +177,7 @@ struct Ports {
 async fn run(
     config: Config,
     settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
+    bgp: Option<crate::config::BgpConfig>,
     log: LogFilter,
 ) -> Result<(), StartError> {
     let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
@@ -211,6 +215,7 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
+    let bgp = crate::bgp::start(bgp, &config, &node)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
@@ -225,6 +230,7 @@ async fn run(
     notify_service_manager();
     let stop = stop_requested(signals.terminate, signals.interrupt);
     let ended = node::run_with(parts, settings.0, tcp, requests, link_events, address_events, stop).await;
+    drop(bgp);
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
         let _ = takeover_task.await;

@@ -50,6 +50,10 @@ impl OwnAddress {
         Self { addresses: usable(view), is_quarantined: false, is_draining: false }
     }
 
+    pub(crate) const fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
     pub(crate) fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }

@@ -23,6 +23,14 @@ pub(crate) fn prefixes_of(config: &Config, view: &View, node: PeerId) -> BTreeSe
     local.chain(others.filter(is_routed)).collect()
 }
 
+/// What routers outside the mesh should send to this node.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct OwnPrefixes {
+    /// Its aggregated blocks, and a host route for each floating address that it holds, which wins over the owner's block.
+    pub(crate) prefixes: BTreeSet<IpNet>,
+    pub(crate) is_draining: bool,
+}
+
 /// The last address and the owner of each prefix, by its first address.
 #[derive(Debug)]
 pub(super) struct OwnerIndex(BTreeMap<IpAddr, (IpAddr, PeerId)>);

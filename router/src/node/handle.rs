@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::event::{Event, PodChange};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
@@ -31,6 +31,7 @@ use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
 use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
+use crate::ipam::owners::{OwnPrefixes, prefixes_of};
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
@@ -152,6 +153,11 @@ impl NodeHandle {
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
+        fn bgp() -> Arc<model::Bgp> = node.health.bgp();
+        fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_heard_of_others();
+        fn own_prefixes() -> OwnPrefixes = own_prefixes(node);
+        fn is_in_pod_range(address: IpAddr) -> bool =
+            node.mesh.config().overlay_ranges().iter().any(|range| range.contains(&address));
         fn floating_addresses() -> model::FloatingAddresses =
             node.floating.report(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()));
         fn check_not_floating(address: Ipv4Addr) -> Result<(), FloatingError> =
@@ -268,6 +274,14 @@ impl NodeHandle {
         fn watch_node_pods() -> (Vec<NodePods>, Watcher<PeerId>) = node.watch_node_pods();
         fn has_synced_pods() -> bool = node.has_heard_of_others();
     }
+}
+
+fn own_prefixes(node: &Node) -> OwnPrefixes {
+    let (me, view, is_draining) = (node.mesh.me(), node.io.allocator.view(), node.own.is_draining());
+    let mut blocks = IpNet::aggregate(&Vec::from_iter(prefixes_of(node.mesh.config(), &view, me)));
+    // The IPv6 prefix is never transferred.
+    blocks.retain(|block| block.addr().is_ipv4() || !is_draining || !view.leases.values().all(Lease::is_node));
+    OwnPrefixes { prefixes: node.floating.holders().apply(me, blocks.into_iter().collect()), is_draining }
 }
 
 /// Returns `None` if the allocator's queue is full.

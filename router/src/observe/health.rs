@@ -1,8 +1,11 @@
 //! Holds the latest health measurements and records changes of readiness and health.
 
+use std::sync::Arc;
+
 use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
+use meshwork_api::model::Bgp;
 
 use super::log::{EventLog, truncated};
 
@@ -22,6 +25,7 @@ pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
+    Bgp(Arc<Bgp>),
 }
 
 #[derive(Default)]
@@ -31,6 +35,7 @@ pub(crate) struct Health {
     blocked_port: Option<String>,
     egress_fault: Option<String>,
     controller_fault: Option<String>,
+    bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_reasons: Option<Vec<String>>,
@@ -44,12 +49,18 @@ impl Health {
             }
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
+            Measurement::Bgp(report) => self.bgp = report,
         }
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
-        failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault).cloned()
+        let checks = failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault);
+        checks.chain(&self.bgp.problems).cloned()
+    }
+
+    pub(crate) fn bgp(&self) -> Arc<Bgp> {
+        Arc::clone(&self.bgp)
     }
 
     /// Whether the node should get no new pods.

@@ -18,11 +18,11 @@ use tokio::task::spawn_blocking;
 
 use super::flow::{CLIENT_PORTS, Flow};
 use super::protocol::{
-    Close, DescribePath, DescribeRoute, Observation, Observe, OpenSource, OpenWatch, PathFacts, Resolve, RouteFacts,
-    SessionId, Source,
+    Close, DescribeAnnouncement, DescribePath, DescribeRoute, Observation, Observe, OpenOutside, OpenSource, OpenWatch,
+    PathFacts, Resolve, RouteFacts, SessionId, Source,
 };
 use super::session::{Session, Surroundings};
-use super::{fault, lookup};
+use super::{fault, lookup, outside};
 use crate::datapath::kernel::TRACE_LINK_PREFIX;
 use crate::health::packet::Protocol;
 use crate::node::{NodeGone, NodeHandle};
@@ -59,6 +59,8 @@ enum AgentError {
     Expired,
     #[error("no pod with a Meshwork link has the address {0}; see `meshctl ps` on that node")]
     NoPod(IpAddr),
+    #[error("a trace from outside must lead to a pod, or to an address that this node announces; see `meshctl bgp`")]
+    NotInbound,
     #[error("the node knows no path to that peer; see `meshctl paths` there")]
     NoPath,
     #[error(transparent)]
@@ -79,7 +81,13 @@ impl Agent {
         match call.method() {
             Resolve::NAME => call.serve::<Resolve, _>(|_, request| lookup::resolve(self.dns.as_deref(), request)).await,
             OpenSource::NAME => {
-                call.serve::<OpenSource, _>(|by, request| text(self.open_source(by.peer, request))).await
+                call.serve::<OpenSource, _>(|by, request| text(self.open_source(by.peer, request, false))).await
+            }
+            OpenOutside::NAME => {
+                call.serve::<OpenOutside, _>(|by, request| text(self.open_source(by.peer, request.0, true))).await
+            }
+            DescribeAnnouncement::NAME => {
+                call.serve::<DescribeAnnouncement, _>(|_, request| text(self.announcement(request.address))).await
             }
             OpenWatch::NAME => call.serve::<OpenWatch, _>(|by, request| text(self.open_watch(by.peer, request))).await,
             Observe::NAME => call.serve::<Observe, _>(|by, request| text(self.observe(by.peer, request))).await,
@@ -90,20 +98,31 @@ impl Agent {
         }
     }
 
-    async fn open_source(&self, caller: PeerId, request: OpenSource) -> Result<Result<Source, TraceStep>, AgentError> {
+    async fn open_source(
+        &self,
+        caller: PeerId,
+        request: OpenSource,
+        is_outside: bool,
+    ) -> Result<Result<Source, TraceStep>, AgentError> {
         let OpenSource { pod, protocol, mut server, lifetime_ms } = request;
         let (permit, surroundings) = (self.permit()?, self.surroundings().await?);
-        let link =
-            pod.map(|pod| surroundings.pod_links.get(&pod).cloned().ok_or(AgentError::NoPod(pod))).transpose()?;
+        if is_outside && !self.may_enter(pod, server.ip(), &surroundings).await? {
+            return Err(AgentError::NotInbound);
+        }
+        let link = pod
+            .filter(|_| !is_outside)
+            .map(|pod| surroundings.pod_links.get(&pod).cloned().ok_or(AgentError::NoPod(pod)))
+            .transpose()?;
         let pod_mtu = self.node.status().await?.mtu;
         let port = CLIENT_PORTS.start() + (crate::random::number() % CLIENT_PORTS.len() as u64) as u16;
         if protocol == Protocol::Icmp {
             server.set_port(port);
         }
         let started = blocking(move || {
-            let sender = match pod.zip(link) {
-                Some((pod, link)) => pod_sender(pod, &link)?,
-                None => host_sender(server, pod_mtu),
+            let sender = match (pod, link) {
+                (Some(pod), Some(link)) => pod_sender(pod, &link)?,
+                (Some(client), None) => outside_sender(client, pod_mtu)?,
+                (None, _) => host_sender(server, pod_mtu),
             };
             Ok(match sender {
                 Ok((client, injector, mtu)) => {
@@ -118,6 +137,17 @@ impl Agent {
             flow,
             mtu: mtu.try_into().unwrap_or(u16::MAX),
         }))
+    }
+
+    /// A trace must not make this node send packets with a foreign source to arbitrary hosts.
+    async fn may_enter(&self, client: Option<IpAddr>, server: IpAddr, known: &Surroundings) -> Result<bool, NodeGone> {
+        let Some(client) = client else { return Ok(false) };
+        let is_announced = self.node.bgp().await?.prefixes.iter().any(|announced| announced.prefix.contains(&server));
+        Ok((is_announced || known.pod_links.contains_key(&server)) && !self.node.is_in_pod_range(client).await?)
+    }
+
+    async fn announcement(&self, address: IpAddr) -> Result<TraceStep, AgentError> {
+        Ok(outside::announcement(&*self.node.bgp().await?, address))
     }
 
     async fn open_watch(&self, caller: PeerId, request: OpenWatch) -> Result<SessionId, AgentError> {
@@ -217,6 +247,14 @@ fn pod_sender(pod: IpAddr, name: &str) -> meshwork_sys::Result<Sender> {
     };
     let device = format!("{TRACE_LINK_PREFIX}{:05x}", crate::random::number() & 0xf_ffff);
     Ok(Ok((pod, Injector::on_link(&device, &link, macs.pod.0)?, link.mtu)))
+}
+
+fn outside_sender(client: IpAddr, mtu: u32) -> meshwork_sys::Result<Sender> {
+    const DISCARD_PORT: u16 = 9;
+    Ok(match host_sender((client, DISCARD_PORT).into(), mtu) {
+        Ok((local, ..)) => outside::injector(client, local)?.map(|injector| (client, injector, mtu)),
+        Err(step) => Err(step),
+    })
 }
 
 /// Connecting a UDP socket selects the source address without sending anything.

@@ -15,8 +15,8 @@ use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
 use super::flow::Flow;
 use super::lookup::is_cluster_service;
 use super::protocol::{
-    Close, DescribePath, DescribeRoute, End, Observation, Observe, OpenSource, OpenWatch, Probe, Remedies, Resolve,
-    SessionId, Source,
+    Close, DescribeAnnouncement, DescribePath, DescribeRoute, End, Observation, Observe, OpenOutside, OpenSource,
+    OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
 };
 use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
@@ -70,8 +70,19 @@ pub(crate) async fn run(
     let deadline = Instant::now() + limit;
     let (nodes, peers) = (node.all_node_pods().await?, node.peers().await?.peers);
     let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
-    let unknown = || TraceError::Invalid(format!("the source {} is not a pod or node of this mesh", request.source));
-    let source = directory.endpoint(&request.source)?.ok_or_else(unknown)?;
+    let unknown = || {
+        TraceError::Invalid(format!(
+            "the source {} is not a pod or node of this mesh; an outside address needs a pod or an announced address as the destination",
+            request.source
+        ))
+    };
+    let (source, outsider) = match (directory.endpoint(&request.source)?, request.source.parse::<IpAddr>()) {
+        (Some(source), _) => (source, None),
+        (None, Ok(address)) if !node.is_in_pod_range(address).await? => {
+            (outside_source(&directory, address, &request.destination)?.ok_or_else(unknown)?, Some(address))
+        }
+        (None, _) => return Err(unknown()),
+    };
     let is_cluster_service = match dns.filter(|_| directory.is_only_remote(&request.destination)) {
         Some(dns) => {
             let query = resolve_request(DnsName::new(&request.destination), &source, request.ipv6, limit / DNS_SHARE);
@@ -81,13 +92,23 @@ pub(crate) async fn run(
         None => false,
     };
     let destination = directory.destination(&request.destination, is_cluster_service)?;
-    let mut trace = Trace { node, directory, source, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
+    let mut trace =
+        Trace { node, directory, source, outsider, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
     match trace.run(request, protocol, destination).await {
         Ok(()) => {}
         Err(Abort::Step(step)) => trace.steps.push(*step),
         Err(Abort::Invalid(reason)) => return Err(TraceError::Invalid(reason)),
     }
     Ok(TraceReport::new(trace.steps))
+}
+
+/// The packet enters at the destination's node, or at this one if the destination is a Service address.
+fn outside_source(directory: &Directory, address: IpAddr, destination: &str) -> Result<Option<Endpoint>, Ambiguous> {
+    let entry = match directory.endpoint(destination)? {
+        Some(target) => target.namespace.map(|_| target.node),
+        None => destination.parse::<IpAddr>().ok().and(directory.nodes.first()).map(|own| own.node.clone()),
+    };
+    Ok(entry.map(|node| super::outside::endpoint(address, node)))
 }
 
 fn resolve_request(DnsName { name, is_service }: DnsName, source: &Endpoint, ipv6: bool, wait: Duration) -> Resolve {
@@ -117,6 +138,8 @@ struct Trace<'a> {
     node: &'a NodeHandle,
     directory: Directory,
     source: Endpoint,
+    /// The source's address, if it is a machine outside the mesh.
+    outsider: Option<IpAddr>,
     limit: Duration,
     deadline: Instant,
     /// Destination nodes that refused a watch. They are not asked again.
@@ -134,6 +157,7 @@ impl Trace<'_> {
         };
         let pod =
             self.source.namespace.as_ref().map(|_| of_family(&request.source, &self.source.addresses)).transpose()?;
+        let pod = pod.or(self.outsider.map(|address| of_family(&request.source, &[address])).transpose()?);
         let (address, is_cluster_ip) = match destination {
             Destination::Addresses(addresses) => (of_family(&request.destination, &addresses)?, false),
             Destination::Name(name) => self.resolve(name, pod, ipv6).await?,
@@ -153,6 +177,14 @@ impl Trace<'_> {
             return Err(Abort::Invalid(format!(
                 "cannot trace to {name} without a port: a Service's virtual address does not answer pings; use {host}:PORT"
             )));
+        }
+        if self.outsider.is_some() {
+            let step = self.ask_source(DescribeAnnouncement { address }, Duration::ZERO).await?;
+            let step = on_node(step, &self.source.node.nickname);
+            if step.status == TraceStatus::Failed {
+                return Err(Abort::Step(step.into()));
+            }
+            self.steps.push(step);
         }
         let server = SocketAddr::new(address, request.port.unwrap_or_default());
         let small = self.probe(pod, protocol, server, request.size).await?;
@@ -337,7 +369,11 @@ impl Trace<'_> {
         server: SocketAddr,
     ) -> Result<(OpenSession, Source), Abort> {
         let request = OpenSource { pod, protocol, server, lifetime_ms: milliseconds(self.remaining()) };
-        match self.ask_source(request, Duration::ZERO).await? {
+        let opened = match pod.and(self.outsider) {
+            Some(_) => self.ask_source(OpenOutside(request), Duration::ZERO).await?,
+            None => self.ask_source(request, Duration::ZERO).await?,
+        };
+        match opened {
             Ok(source) => {
                 Ok((OpenSession { node: self.node.clone(), peer: self.source.node.id, id: source.session }, source))
             }

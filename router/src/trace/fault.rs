@@ -7,7 +7,7 @@ use super::flow::Kind;
 use super::journey::{DroppingRule, Journey};
 use super::kube_proxy;
 use super::protocol::End;
-use crate::datapath::kernel::{POLICY_TABLE, guard, is_pod_link, isolation, services};
+use crate::datapath::kernel::{POLICY_TABLE, announced, guard, is_pod_link, isolation, services};
 use crate::health::firewall::Culprit;
 
 /// The common prefix of Meshwork's tables, and of the devices that lead to other nodes.
@@ -72,6 +72,11 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
             "a node with isolated pods does not forward between docker_gwbridge and the mesh",
         )
         .failed(Cause::PoolIsolation, "use a published port, or connect both containers to the same network"),
+        (guard::TABLE_NAME, _) if text.is_some_and(|rule| rule.contains(&format!("\"{}\"", announced::COMMENT))) => {
+            let source = journey.first.source.ip();
+            Step::ok(Stage::Firewall, "", format!("{source} may not send unencrypted traffic to announced addresses"))
+                .failed(Cause::MeshFilter, "to permit it, add it to --bgp-allow-unencrypted on that node")
+        }
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
                 .failed(Cause::HostHidden, "run `meshctl expose` on that node")

@@ -7,6 +7,7 @@
 //! - [`flow`]: the probe packet, and the patterns that select it and its replies (sans-I/O)
 //! - [`journey`]: kernel events, reduced to one packet's path through one node (sans-I/O)
 //! - [`session`], [`fault`], [`kube_proxy`]: one node's tracer, and why that node dropped a packet
+//! - [`outside`]: probes in the name of a machine outside the mesh
 //! - [`verdict`]: the steps of the report (sans-I/O)
 
 mod agent;
@@ -17,6 +18,7 @@ mod flow;
 mod journey;
 mod kube_proxy;
 mod lookup;
+mod outside;
 mod protocol;
 mod session;
 mod verdict;

@@ -29,6 +29,8 @@ macro_rules! methods {
 methods! {
     Resolve = "trace.resolve" -> Resolved;
     OpenSource = "trace.source" -> Result<Source, TraceStep>;
+    OpenOutside = "trace.outside" -> Result<Source, TraceStep>;
+    DescribeAnnouncement = "trace.announcement" -> TraceStep;
     OpenWatch = "trace.watch" -> SessionId;
     Observe = "trace.observe" -> Observation;
     Close = "trace.close" -> ();
@@ -73,6 +75,16 @@ pub(super) struct OpenSource {
     pub(super) protocol: Protocol,
     pub(super) server: SocketAddr,
     pub(super) lifetime_ms: u32,
+}
+
+/// Like [`OpenSource`], whose `pod` is then the address of a machine outside the mesh.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct OpenOutside(pub(super) OpenSource);
+
+/// Asks whether the node announces an address with BGP.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct DescribeAnnouncement {
+    pub(super) address: IpAddr,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -88,7 +88,7 @@ impl Session {
     fn send(&mut self, Probe { size, is_scout, is_reverse_query }: Probe) -> Result<()> {
         let invalid = |reason| Error::invalid("probe to", self.flow.server.to_string(), reason);
         let injector = self.injector.as_ref().ok_or_else(|| invalid("this session only observes"))?;
-        let is_forwarded = self.surroundings.pod_links.contains_key(&self.flow.client.ip());
+        let is_forwarded = injector.is_on_link();
         let ttl = if is_scout { 1 + u8::from(is_forwarded) } else { TTL };
         let packet = if is_reverse_query { self.flow.encode_reverse_query(ttl) } else { self.flow.encode(ttl, size) };
         let packet = packet.ok_or_else(|| invalid("the address families differ"))?;

@@ -270,7 +270,13 @@ impl Evidence {
             Kind::Reset | Kind::PortUnreachable | Kind::Prohibited | Kind::Unreachable => {
                 step.failed(Cause::Rejected, format!("check the firewall and routes of {sender}"))
             }
-            _ => Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} came back", kind.name())),
+            _ => {
+                let fate = match &reply.end {
+                    End::Outside(interface) => format!("left through {interface}, unencrypted"),
+                    _ => "came back".to_owned(),
+                };
+                Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} {fate}", kind.name()))
+            }
         })
     }
 

@@ -60,6 +60,8 @@ targets!(
     gossip,
     firewall,
     floating,
+    bgp,
+    bgp_peer,
     keys,
     credentials,
     admission,

@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{Paths, PeerName, Removed, Status, TcpFallback};
+use super::{BgpSummary, Paths, PeerName, Removed, Status, TcpFallback};
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -25,6 +25,9 @@ pub struct StatusReport {
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
+    /// BGP sessions and prefixes; absent while BGP is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<BgpSummary>,
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
@@ -41,6 +44,7 @@ impl From<Status> for StatusReport {
             node_encryption: None,
             datapath_workers: None,
             tcp_fallback: None,
+            bgp: None,
             key_ids: Vec::new(),
             policy_controller: None,
         }
@@ -59,6 +63,9 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub idle: Vec<PeerId>,
+    /// The unencrypted path from outside the mesh; absent while BGP is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<BgpSummary>,
     /// Peers whose path uses the TCP fallback between this node and the peer or the first relay.
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
@@ -69,7 +76,7 @@ impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle, tcp: Vec::new() }
+        Self { paths, idle, bgp: None, tcp: Vec::new() }
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/seal", "Force encryption to a peer, or stop forcing it")
         .body::<model::ForceEncryption>()
         .returns::<model::Done>();
+    api.get("/v1/bgp", "List BGP sessions and announced prefixes").returns::<model::Bgp>();
     api.get("/v1/routes", "List subnet routes and their advertisers").returns::<model::SubnetRoutes>();
     api.get("/v1/multicast", "List multicast groups, subscribers and senders").returns::<model::Multicast>();
     api.post("/v1/connectivity", "Perform a step of a connectivity test on any node")

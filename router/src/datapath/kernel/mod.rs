@@ -9,6 +9,7 @@
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
 
+pub(crate) mod announced;
 mod change_log;
 pub mod desired;
 pub mod driver;

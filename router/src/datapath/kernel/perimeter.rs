@@ -11,7 +11,7 @@ use meshwork_sys::{boot, sysctl};
 
 use super::desired::Overlay;
 use super::guard::{OverlayDevices, TABLE, element, families, line, rule};
-use crate::config::{HostForwarding, HostSettings};
+use crate::config::{HostForwarding, HostSettings, OutsideAccess};
 use crate::runtime_files;
 
 /// Names of the drop counters, which are also the drop reasons in `status` and in metrics.
@@ -35,6 +35,8 @@ pub(crate) struct Perimeter {
     allowed_sources: Vec<IpNet>,
     /// The ranges of `--migrate-from`.
     pub(super) migrating_from: Vec<IpNet>,
+    /// Set while BGP is on.
+    announced: Option<OutsideAccess>,
     restrict_transit: bool,
     /// For each entry of [`FORWARDING`], whether the host had it off.
     enabled_by_us: [bool; 2],
@@ -49,6 +51,7 @@ impl Perimeter {
         let mut perimeter = Self {
             allowed_sources: IpNet::aggregate(&settings.allow_source),
             migrating_from: IpNet::aggregate(&settings.migration.migrate_from),
+            announced: settings.bgp.access(),
             restrict_transit: settings.host_forwarding == HostForwarding::Auto,
             enabled_by_us: recorded
                 .filter(|(id, _)| *id == boot::id().ok())
@@ -91,6 +94,9 @@ impl Perimeter {
         let devices = OverlayDevices::new(overlay.clear.is_some());
         self.filter_inbound(script, overlay, &devices);
         self.filter_outbound(script, &devices);
+        if let Some(access) = &self.announced {
+            super::announced::append(script, overlay, access);
+        }
     }
 
     fn filter_inbound(&self, script: &mut String, overlay: &Overlay, devices: &OverlayDevices) {

@@ -53,6 +53,18 @@ pub const TARGETS: &[Target] = &[
     Target { name: "gossip", run: gossip::receive, seeds: gossip::seeds, bound: bound(2048, FRAME, 70_000, 20) },
     Target { name: "firewall", run: firewall::run, seeds: firewall::seeds, bound: bound(64, JSON, 4000, 4) },
     Target { name: "floating", run: floating::run, seeds: floating::seeds, bound: bound(64, JSON, 4000, 1) },
+    Target {
+        name: "bgp",
+        run: meshwork_bgp::fuzzing::receive,
+        seeds: meshwork_bgp::fuzzing::seeds,
+        bound: bound(256, 64, 9000, 2),
+    },
+    Target {
+        name: "bgp_peer",
+        run: meshwork_router::config::check_bgp_peer,
+        seeds: settings::bgp_peer_seeds,
+        bound: bound(64, 64, 9000, 1),
+    },
     Target { name: "keys", run: keys::run, seeds: keys::seeds, bound: bound(16, 16, 200, 1) },
     Target { name: "credentials", run: credentials::run, seeds: credentials::seeds, bound: bound(256, FRAME, 4200, 4) },
     Target {

@@ -87,3 +87,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         of_kind(4, b"nameserver 10.33.0.53\n# x\nnameserver fe80::1%eth0\n10.40.0.0/24\nsearch a b"),
     ]
 }
+
+pub(super) fn bgp_peer_seeds() -> Vec<Vec<u8>> {
+    let full = "fd00::1 as=1.10;local-as=AS64512 node=10.1.0.0/24 node=n1 multihop=2 community=1:2:3 community=no-export \
+                password-file=/p source=fd00::/64 next-hop=192.0.2.2 port=1179";
+    vec!["192.0.2.1 as=64512".into(), full.into()]
+}

@@ -3,9 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a test fails at the line that cannot continue")]
 
 #[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../fixtures/racks.rs"]
+mod racks;
+#[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;
 
+mod bgp;
 mod encrypted_path;
 mod expose;
 mod fail_closed;

@@ -10,6 +10,9 @@ mod joiner;
 #[path = "../fixtures/proxy.rs"]
 mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../fixtures/racks.rs"]
+mod racks;
+#[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/server.rs"]
 mod server;
 #[allow(dead_code, reason = "shared with other test binaries")]
@@ -20,6 +23,7 @@ mod support;
 mod tools;
 
 mod annotations;
+mod bgp_services;
 mod credentials;
 mod exported_services;
 mod installed;

@@ -1,0 +1,103 @@
+//! OPEN messages and capability negotiation (RFC 5492).
+
+use netgauze_bgp_pkt::BgpMessage;
+use netgauze_bgp_pkt::capabilities::{
+    BgpCapability, ExtendedNextHopEncoding, ExtendedNextHopEncodingCapability, FourOctetAsCapability,
+    GracefulRestartAddressFamily, GracefulRestartCapability, MultiProtocolExtensionsCapability,
+};
+use netgauze_bgp_pkt::notification::OpenMessageError;
+use netgauze_bgp_pkt::open::{BgpOpenMessage, BgpOpenMessageParameter};
+use netgauze_iana::address_family::{AddressFamily, AddressType};
+
+use crate::{Config, Family, MAX_RESTART_TIME_S, SessionError};
+
+/// What both sides have agreed on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Negotiated {
+    /// The families whose routes are sent.
+    pub families: Vec<Family>,
+    /// The smaller of the two proposals; 0 disables keepalives.
+    pub hold_time_s: u16,
+    /// Whether both sides support graceful restart.
+    pub graceful_restart: bool,
+    pub(crate) four_octet_as: bool,
+}
+
+pub(crate) const fn address_type(family: Family) -> AddressType {
+    match family {
+        Family::V4 => AddressType::Ipv4Unicast,
+        Family::V6 => AddressType::Ipv6Unicast,
+    }
+}
+
+fn offered(config: &Config) -> impl Iterator<Item = Family> {
+    let (v4, v6) = (config.next_hops.v4.is_some(), config.next_hops.v6.is_some());
+    [(Family::V4, v4 || v6), (Family::V6, v6)].into_iter().filter_map(|(family, is_on)| is_on.then_some(family))
+}
+
+fn multiprotocol(family: Family) -> BgpCapability {
+    BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(address_type(family)))
+}
+
+const IPV4_VIA_IPV6: ExtendedNextHopEncoding =
+    ExtendedNextHopEncoding::new(AddressType::Ipv4Unicast, AddressFamily::IPv6);
+
+pub(crate) fn message(config: &Config) -> BgpMessage {
+    let mut capabilities: Vec<_> = offered(config).map(multiprotocol).collect();
+    capabilities.push(BgpCapability::RouteRefresh);
+    capabilities.push(BgpCapability::FourOctetAs(FourOctetAsCapability::new(config.local_as.get())));
+    if config.next_hops.v4.is_none() {
+        let encodings = ExtendedNextHopEncodingCapability::new([IPV4_VIA_IPV6]);
+        capabilities.push(BgpCapability::ExtendedNextHopEncoding(encodings));
+    }
+    if let Some(seconds) = config.restart_time_s {
+        // Forwarding never depends on the session, so its state always counts as preserved.
+        let preserved = offered(config).map(|family| GracefulRestartAddressFamily::new(true, address_type(family)));
+        let (seconds, preserved) = (seconds.min(MAX_RESTART_TIME_S), preserved.collect::<Vec<_>>());
+        let restart = GracefulRestartCapability::new(config.is_restarting, false, seconds, preserved);
+        capabilities.push(BgpCapability::GracefulRestartCapability(restart));
+    }
+    let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];
+    BgpMessage::Open(BgpOpenMessage::new(
+        config.local_as.two_octets(),
+        config.hold_time_s,
+        config.router_id,
+        parameters,
+    ))
+}
+
+/// An error comes with the notification for the peer.
+pub(crate) fn negotiate(
+    config: &Config,
+    open: &BgpOpenMessage,
+) -> Result<Negotiated, (SessionError, OpenMessageError)> {
+    if open.my_asn4() != config.peer_as.get() {
+        let error = SessionError::WrongAs { expected: config.peer_as, found: open.my_asn4() };
+        return Err((error, OpenMessageError::BadPeerAs { value: Box::default() }));
+    }
+    // RFC 6286, section 2.2.
+    if config.local_as == config.peer_as && open.bgp_id() == config.router_id {
+        return Err((SessionError::SameIdentifier, OpenMessageError::BadBgpIdentifier { value: Box::default() }));
+    }
+    let (mut types, mut extended_next_hop, mut four_octet_as, mut graceful_restart) = (Vec::new(), false, false, false);
+    for capability in open.capabilities() {
+        match capability {
+            BgpCapability::MultiProtocolExtensions(it) => types.push(it.address_type()),
+            BgpCapability::ExtendedNextHopEncoding(it) => extended_next_hop |= it.encodings().contains(&IPV4_VIA_IPV6),
+            BgpCapability::FourOctetAs(_) => four_octet_as = true,
+            BgpCapability::GracefulRestartCapability(_) => graceful_restart = config.restart_time_s.is_some(),
+            _ => {}
+        }
+    }
+    if types.is_empty() {
+        // A speaker without multiprotocol extensions.
+        types.push(AddressType::Ipv4Unicast);
+    }
+    let has_next_hop = |family| family == Family::V6 || config.next_hops.v4.is_some() || extended_next_hop;
+    let families: Vec<_> =
+        offered(config).filter(|family| types.contains(&address_type(*family)) && has_next_hop(*family)).collect();
+    if families.is_empty() {
+        return Err((SessionError::NoCommonFamily, OpenMessageError::Unspecific { value: Box::default() }));
+    }
+    Ok(Negotiated { families, hold_time_s: open.hold_time().min(config.hold_time_s), graceful_restart, four_octet_as })
+}

@@ -1,0 +1,177 @@
+//! Collects the prefixes, starts the sessions that select this node, and reports to the event loop.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use meshwork_api::model::{API_VERSION, Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState};
+use meshwork_bgp::Routes;
+use meshwork_kubernetes::Monitor;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::connection::Timers;
+use super::interfaces::Interfaces;
+use super::peer::{self, Inputs};
+use super::services::{self, Catalog};
+use super::withdrawal;
+use crate::config::{BgpConfig, BgpPeer, Config};
+use crate::ipam::owners::OwnPrefixes;
+use crate::node::{NodeGone, NodeHandle};
+use crate::observe::health::Measurement;
+
+/// Bounds the delay of a route change, and batches the changes of a rollout.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A starting node may wait 10 s for its peers before it trusts its prefixes.
+const START_GRACE: Duration = Duration::from_secs(20);
+
+/// Enough for 10,000 dual-stack Services with a load balancer each.
+const MAX_SERVICE_ADDRESSES: usize = 40_000;
+
+struct Speaker<'a> {
+    bgp: &'a BgpConfig,
+    config: &'a Config,
+    routes: watch::Sender<Option<Arc<Routes>>>,
+    interfaces: watch::Sender<Interfaces>,
+    /// A peer stays once it has selected this node, so that a lost address shows as a failed session.
+    peers: Vec<BgpPeer>,
+    sessions: Vec<watch::Receiver<BgpSession>>,
+    own: Option<OwnPrefixes>,
+    prefixes: Vec<BgpPrefix>,
+    is_over_limit: bool,
+    address_error: Option<String>,
+}
+
+/// Runs until the event loop ends.
+pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> Result<(), NodeGone> {
+    let catalog = RefCell::new(Catalog::new(bgp.access.clone(), config.nickname.clone()));
+    let monitor = bgp.kubernetes.as_ref().map(Monitor::new).unwrap_or_default();
+    let watch_services = async {
+        match &bgp.kubernetes {
+            Some(server) => services::watch(server, &monitor, &config.state_dir, &catalog).await,
+            None => std::future::pending().await,
+        }
+    };
+    let speaker = Speaker {
+        bgp: &bgp,
+        config,
+        routes: watch::Sender::default(),
+        interfaces: watch::Sender::default(),
+        peers: Vec::new(),
+        sessions: Vec::new(),
+        own: None,
+        prefixes: Vec::new(),
+        is_over_limit: false,
+        address_error: None,
+    };
+    tokio::select! {
+        outcome = speaker.run(node, &catalog, &monitor) => outcome,
+        () = watch_services => Ok(()),
+    }
+}
+
+impl Speaker<'_> {
+    async fn run(mut self, node: &NodeHandle, catalog: &RefCell<Catalog>, monitor: &Monitor) -> Result<(), NodeGone> {
+        let (started, mut next_reading, mut reported) = (Instant::now(), Instant::now(), None);
+        self.select_peers();
+        withdrawal::record(&self.config.socket, &self.peers);
+        loop {
+            if Instant::now() >= next_reading {
+                next_reading = Instant::now() + ADDRESS_INTERVAL;
+                if self.select_peers() {
+                    withdrawal::record(&self.config.socket, &self.peers);
+                }
+            }
+            let own = if self.own.is_some() || node.knows_own_prefixes().await? {
+                Some(node.own_prefixes().await?)
+            } else {
+                None
+            };
+            let has_changed = catalog.borrow_mut().take_changed() || own != self.own;
+            if has_changed {
+                self.own = own;
+                self.update_routes(&catalog.borrow());
+            }
+            let sessions = Vec::from_iter(self.sessions.iter().map(|session| session.borrow().clone()));
+            let problems = self.problems(&sessions, monitor, started.elapsed());
+            let state = (sessions, problems);
+            if has_changed || reported.as_ref() != Some(&state) {
+                node.report_health(Measurement::Bgp(Arc::new(self.report(state.clone())))).await?;
+                reported = Some(state);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads the host's addresses. Returns whether a session was added.
+    fn select_peers(&mut self) -> bool {
+        let read = Interfaces::read();
+        self.address_error = read.as_ref().err().map(|error| format!("BGP: {error}"));
+        let Ok(interfaces) = read else { return false };
+        let selected = interfaces.select(&self.bgp.peers, &self.config.nickname);
+        self.interfaces.send_replace(interfaces);
+        let (timers, before) =
+            (Timers { hold_time_s: self.bgp.hold_time_s, restart_time_s: self.bgp.restart_time_s }, self.peers.len());
+        for peer in selected {
+            if self.peers.iter().all(|known| known.address != peer.address) {
+                let inputs = Inputs { routes: self.routes.subscribe(), interfaces: self.interfaces.subscribe() };
+                self.sessions.push(peer::spawn(peer.clone(), timers, inputs));
+                self.peers.push(peer.clone());
+            }
+        }
+        self.peers.len() > before
+    }
+
+    fn update_routes(&mut self, catalog: &Catalog) {
+        let Some(own) = &self.own else { return };
+        let mut kinds = BTreeMap::<IpNet, BgpPrefixKind>::new();
+        // A drained node is about to go away, and other nodes serve the same addresses.
+        let addresses = if own.is_draining { Vec::new() } else { catalog.addresses() };
+        self.is_over_limit = addresses.len() > MAX_SERVICE_ADDRESSES;
+        for (address, kind) in addresses.into_iter().take(MAX_SERVICE_ADDRESSES) {
+            kinds.entry(address.into()).or_insert(kind);
+        }
+        if self.bgp.access.has_pods {
+            kinds.extend(own.prefixes.iter().map(|prefix| (*prefix, BgpPrefixKind::Pods)));
+        }
+        let is_complete = self.bgp.kubernetes.is_none() || catalog.is_complete();
+        self.routes
+            .send_replace(Some(Arc::new(Routes { prefixes: BTreeSet::from_iter(kinds.keys().copied()), is_complete })));
+        self.prefixes = kinds.into_iter().map(|(prefix, kind)| BgpPrefix::new(prefix, kind)).collect();
+        self.prefixes.sort_by_key(|prefix| prefix.kind);
+    }
+
+    fn problems(&self, sessions: &[BgpSession], monitor: &Monitor, uptime: Duration) -> Vec<String> {
+        let down = sessions.iter().filter_map(|session| {
+            let cause = match session.state {
+                BgpState::Retrying => session.last_error.as_deref()?,
+                BgpState::Waiting if uptime >= START_GRACE => {
+                    "this node has no addresses or firewall rules yet; resolve its other problems first"
+                }
+                _ => return None,
+            };
+            Some(format!("the BGP session with {} is down: {cause}", session.peer))
+        });
+        let over_limit = self.is_over_limit.then(|| {
+            format!("BGP announces only the first {MAX_SERVICE_ADDRESSES} Service addresses; narrow their ranges")
+        });
+        let watches = monitor.health().faults.into_iter().map(|fault| format!("BGP: {fault}"));
+        down.chain(over_limit).chain(watches).chain(self.address_error.clone()).collect()
+    }
+
+    fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<String>)) -> Bgp {
+        let mut report = Bgp::default();
+        (report.api, report.enabled) = (API_VERSION, true);
+        if !sessions.is_empty() {
+            report.prefixes.clone_from(&self.prefixes);
+        }
+        report.allowed_sources.clone_from(&self.bgp.access.service_sources);
+        (report.sessions, report.problems) = (sessions, problems);
+        report
+    }
+}
