@@ -57,8 +57,8 @@ fn wait_for_recovery(racks: &Racks) {
         !racks.birdc("show protocols all h1").contains("graceful restart active")
     });
     wait_for("the End-of-RIB markers at FRR", || {
-        let neighbor = racks.vtysh("show bgp neighbors fd19:2::12 graceful-restart");
-        if neighbor.matches("End-of-RIB received: Yes").count() == 2 { Ok(()) } else { Err(neighbor) }
+        let neighbor = racks.vtysh("show bgp neighbors fd19:2::12");
+        if neighbor.contains("End-of-RIB received: IPv4 Unicast, IPv6 Unicast") { Ok(()) } else { Err(neighbor) }
     });
 }
 
