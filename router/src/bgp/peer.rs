@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::connection::{Connection, ConnectionError, Timers};
 use super::interfaces::Interfaces;
 use crate::config::BgpPeer;
+use crate::node::NodeHandle;
 
 /// Jitter takes up to a quarter off these delays (RFC 4271, section 10).
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
@@ -26,6 +27,7 @@ pub(super) struct Inputs {
     /// `None` until the node knows its prefixes.
     pub(super) routes: watch::Receiver<Option<Arc<Routes>>>,
     pub(super) interfaces: watch::Receiver<Interfaces>,
+    pub(super) node: NodeHandle,
 }
 
 struct Task {
@@ -58,7 +60,8 @@ impl Task {
         }
         self.status.send_modify(|status| status.state = BgpState::Connecting);
         let mut backoff = MIN_BACKOFF;
-        loop {
+        // The event loop stops answering at a takeover, after which a new connection would displace the successor's.
+        while self.inputs.node.ping().await.is_ok() {
             let started = Instant::now();
             let outcome = self.attempt().await;
             if self.status.borrow().state == BgpState::Established && started.elapsed() >= STABLE_TIME {

@@ -36,6 +36,7 @@ const MAX_SERVICE_ADDRESSES: usize = 40_000;
 struct Speaker<'a> {
     bgp: &'a BgpConfig,
     config: &'a Config,
+    node: &'a NodeHandle,
     routes: watch::Sender<Option<Arc<Routes>>>,
     interfaces: watch::Sender<Interfaces>,
     /// A peer stays once it has selected this node, so that a lost address shows as a failed session.
@@ -60,6 +61,7 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> R
     let speaker = Speaker {
         bgp: &bgp,
         config,
+        node,
         routes: watch::Sender::default(),
         interfaces: watch::Sender::default(),
         peers: Vec::new(),
@@ -70,13 +72,13 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> R
         address_error: None,
     };
     tokio::select! {
-        outcome = speaker.run(node, &catalog, &monitor) => outcome,
+        outcome = speaker.run(&catalog, &monitor) => outcome,
         () = watch_services => Ok(()),
     }
 }
 
 impl Speaker<'_> {
-    async fn run(mut self, node: &NodeHandle, catalog: &RefCell<Catalog>, monitor: &Monitor) -> Result<(), NodeGone> {
+    async fn run(mut self, catalog: &RefCell<Catalog>, monitor: &Monitor) -> Result<(), NodeGone> {
         let (started, mut next_reading, mut reported) = (Instant::now(), Instant::now(), None);
         self.select_peers();
         withdrawal::record(&self.config.socket, &self.peers);
@@ -87,8 +89,8 @@ impl Speaker<'_> {
                     withdrawal::record(&self.config.socket, &self.peers);
                 }
             }
-            let own = if self.own.is_some() || node.knows_own_prefixes().await? {
-                Some(node.own_prefixes().await?)
+            let own = if self.own.is_some() || self.node.knows_own_prefixes().await? {
+                Some(self.node.own_prefixes().await?)
             } else {
                 None
             };
@@ -101,7 +103,7 @@ impl Speaker<'_> {
             let problems = self.problems(&sessions, monitor, started.elapsed());
             let state = (sessions, problems);
             if has_changed || reported.as_ref() != Some(&state) {
-                node.report_health(Measurement::Bgp(Arc::new(self.report(state.clone())))).await?;
+                self.node.report_health(Measurement::Bgp(Arc::new(self.report(state.clone())))).await?;
                 reported = Some(state);
             }
             sleep(POLL_INTERVAL).await;
@@ -119,7 +121,11 @@ impl Speaker<'_> {
             (Timers { hold_time_s: self.bgp.hold_time_s, restart_time_s: self.bgp.restart_time_s }, self.peers.len());
         for peer in selected {
             if self.peers.iter().all(|known| known.address != peer.address) {
-                let inputs = Inputs { routes: self.routes.subscribe(), interfaces: self.interfaces.subscribe() };
+                let inputs = Inputs {
+                    routes: self.routes.subscribe(),
+                    interfaces: self.interfaces.subscribe(),
+                    node: self.node.clone(),
+                };
                 self.sessions.push(peer::spawn(peer.clone(), timers, inputs));
                 self.peers.push(peer.clone());
             }
