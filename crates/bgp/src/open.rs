@@ -8,6 +8,8 @@ use netgauze_bgp_pkt::capabilities::{
 use netgauze_bgp_pkt::notification::OpenMessageError;
 use netgauze_bgp_pkt::open::{BgpOpenMessage, BgpOpenMessageParameter};
 use netgauze_iana::address_family::{AddressFamily, AddressType};
+use netgauze_parse_utils::reader::SliceReader;
+use netgauze_parse_utils::traits::ParseFrom;
 
 use crate::{Config, Family, MAX_RESTART_TIME_S, SessionError};
 
@@ -64,6 +66,55 @@ pub(crate) fn message(config: &Config) -> BgpMessage {
         config.router_id,
         parameters,
     ))
+}
+
+/// The capabilities that [`negotiate`] reads: multiprotocol, extended next hop, graceful restart and four-octet AS.
+const MULTIPROTOCOL: u8 = 1;
+const EXTENDED_NEXT_HOP: u8 = 5;
+const GRACEFUL_RESTART: u8 = 64;
+const FOUR_OCTET_AS: u8 = 65;
+
+/// The offset of the optional parameters' length in an OPEN message.
+const PARAMETERS_AT: usize = 28;
+
+/// Separates an OPEN message into one without parameters, and its capabilities. `None` if a length is wrong.
+///
+/// The codec does not skip a capability that it cannot read by its length, and so would lose the following ones. It also lacks the
+/// extended parameter lengths of RFC 9072.
+pub(crate) fn split(message: &[u8]) -> Option<(Vec<u8>, Vec<BgpCapability>)> {
+    let (fixed, rest) = message.split_at_checked(PARAMETERS_AT)?;
+    let (mut parameters, length_bytes) = match rest {
+        [1..=255, 255, _, _, parameters @ ..] => (parameters, 2),
+        [length, parameters @ ..] if parameters.len() == usize::from(*length) => (parameters, 1),
+        _ => return None,
+    };
+    let mut capabilities = Vec::new();
+    while !parameters.is_empty() {
+        let (kind, mut list) = take_tlv(&mut parameters, length_bytes)?;
+        // Type 2 holds capabilities, and no other type is in use.
+        while kind == 2 && !list.is_empty() {
+            let (code, value) = take_tlv(&mut list, 1)?;
+            let parse = |value: &[u8]| {
+                BgpCapability::parse(&mut SliceReader::new(&[&[code, value.len() as u8], value].concat())).ok()
+            };
+            match code {
+                MULTIPROTOCOL | FOUR_OCTET_AS => capabilities.extend(parse(value)),
+                EXTENDED_NEXT_HOP => capabilities.extend(value.chunks(6).filter_map(parse)),
+                // The peer's own families do not matter, because we keep none of its routes.
+                GRACEFUL_RESTART => capabilities.extend(value.get(..2).and_then(parse)),
+                _ => {}
+            }
+        }
+    }
+    let mut bare = [fixed, &[0]].concat();
+    bare[16..18].copy_from_slice(&(PARAMETERS_AT as u16 + 1).to_be_bytes());
+    Some((bare, capabilities))
+}
+
+fn take_tlv<'a>(bytes: &mut &'a [u8], length_bytes: usize) -> Option<(u8, &'a [u8])> {
+    let kind = *bytes.split_off_first()?;
+    let length = bytes.split_off(..length_bytes)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+    Some((kind, bytes.split_off(..length)?))
 }
 
 /// An error comes with the notification for the peer.

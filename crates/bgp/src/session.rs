@@ -1,6 +1,5 @@
 //! The state machine of one connection, from OpenSent to its end (RFC 4271, section 8).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,7 @@ use netgauze_bgp_pkt::iana::RouteRefreshSubcode;
 use netgauze_bgp_pkt::notification::{
     BgpNotificationMessage, CeaseError, FiniteStateMachineError, HoldTimerExpiredError, MessageHeaderError,
 };
+use netgauze_bgp_pkt::open::{BgpOpenMessage, BgpOpenMessageParameter};
 use netgauze_bgp_pkt::wire::deserializer::{
     BGP_MAX_MESSAGE_LENGTH, BGP_MIN_MESSAGE_LENGTH, BgpMessageParsingError, BgpParsingContext,
 };
@@ -26,6 +26,7 @@ const HEADER_BYTES: usize = BGP_MIN_MESSAGE_LENGTH as usize;
 const MARKER: [u8; 16] = [0xff; 16];
 
 /// Message types.
+const OPEN: u8 = 1;
 const UPDATE: u8 = 2;
 const NOTIFICATION: u8 = 3;
 const ROUTE_REFRESH: u8 = 5;
@@ -90,7 +91,7 @@ impl Session {
         self.routes = routes;
     }
 
-    /// Ends the session because the peer is no longer configured (RFC 4486).
+    /// Ends the session for good, with a Cease notification (RFC 4486).
     pub fn shut_down(&mut self) {
         self.close(BgpNotificationMessage::CeaseError(CeaseError::PeerDeConfigured { value: Box::default() }));
     }
@@ -257,10 +258,18 @@ impl Session {
     }
 }
 
-/// Capabilities that the codec cannot read are ignored, like unknown ones.
 pub(crate) fn decode(bytes: &[u8]) -> Result<BgpMessage, BgpMessageParsingError> {
-    let mut context = BgpParsingContext::new(true, HashMap::new(), HashMap::new(), true, true, false, true);
-    BgpMessage::parse(&mut SliceReader::new(bytes), &mut context)
+    let parse = |bytes: &[u8]| BgpMessage::parse(&mut SliceReader::new(bytes), &mut BgpParsingContext::default());
+    let Some((bare, capabilities)) = Some(bytes).filter(|it| it[HEADER_BYTES - 1] == OPEN).and_then(open::split) else {
+        return parse(bytes);
+    };
+    Ok(match parse(&bare)? {
+        BgpMessage::Open(open) => {
+            let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];
+            BgpMessage::Open(BgpOpenMessage::new(open.my_as(), open.hold_time(), open.bgp_id(), parameters))
+        }
+        other => other,
+    })
 }
 
 pub(crate) fn encode(message: &BgpMessage) -> Vec<u8> {

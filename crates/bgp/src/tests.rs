@@ -103,6 +103,22 @@ fn a_speaker_without_capabilities_gets_ipv4_with_as_trans_and_an_as4_path() {
 }
 
 #[test]
+fn capabilities_that_the_codec_cannot_read_hide_no_others() {
+    let (labels, unknown_family) = ([8, 4, 0, 1, 4, 2], [1, 4, 0x77, 0x77, 0, 1]);
+    let (restart, ipv6, wide_as) =
+        ([64, 6, 0, 120, 0, 1, 0xee, 0], [1, 4, 0, 2, 0, 1], [65, 4, 0xfa, 0x56, 0xea, 0x01]);
+    let list = [&labels[..], &unknown_family, &restart, &ipv6, &wide_as].concat();
+    // The usual lengths, and those of RFC 9072.
+    for lengths in [&[34, 2, 32][..], &[255, 255, 0, 35, 2, 0, 32]] {
+        let open = frame(1, &[&[4, 0x5b, 0xa0, 0, 90, 192, 0, 2, 2][..], lengths, &list].concat());
+        let mut session = Session::new(Instant::now(), config(THEIRS, OURS));
+        session.receive(Instant::now(), &[open, frame(4, &[])].concat()).unwrap();
+        let agreed = session.established().unwrap();
+        assert!(agreed.families == [Family::V6] && agreed.graceful_restart && agreed.four_octet_as);
+    }
+}
+
+#[test]
 fn ipv4_without_an_ipv4_next_hop_needs_the_peers_support() {
     let ipv6_only = |config: Config| Config { next_hops: NextHops { v4: None, ..config.next_hops }, ..config };
     let families = |peer: Config| {

@@ -38,6 +38,11 @@ impl Interfaces {
         selected
     }
 
+    /// Leaves out host prefixes, as which IPVS assigns Service addresses.
+    pub(super) fn on_link(&self) -> impl Iterator<Item = IpAddr> {
+        self.0.iter().filter(|(_, net)| net.prefix_len() < net.max_prefix_len()).map(|(_, net)| net.addr())
+    }
+
     fn within(&self, prefix: IpNet) -> Option<IpAddr> {
         self.0.iter().map(|(_, net)| net.addr()).find(|address| prefix.contains(address))
     }

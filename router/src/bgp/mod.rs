@@ -21,12 +21,30 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 pub(crate) use self::withdrawal::purge;
-use crate::config::{BgpConfig, Config};
+use crate::config::{BgpConfig, Config, ConfigError};
 use crate::node::NodeHandle;
 
 /// Dropping this closes the connections without a notification, so the routers keep the routes for the next process.
 pub(crate) struct Running {
     _stop: oneshot::Sender<()>,
+}
+
+/// The filters for Service addresses would cut off a node whose own address is among them.
+pub(crate) fn check_ranges(bgp: &BgpConfig) -> Result<(), ConfigError> {
+    // The speaker reports a failure to read them.
+    let interfaces = interfaces::Interfaces::read().unwrap_or_default();
+    for (setting, ranges) in [
+        ("--bgp-cluster-ips", &bgp.access.cluster_ips),
+        ("--bgp-external-ips", &bgp.access.external_ips),
+        ("--bgp-load-balancer-ips", &bgp.access.load_balancer_ips),
+    ] {
+        if let Some(own) = interfaces.on_link().find(|own| ranges.iter().any(|range| range.contains(own))) {
+            let message =
+                format!("the range contains this node's address {own}; list only ranges of Service addresses");
+            return Err(ConfigError::Value { setting, message });
+        }
+    }
+    Ok(())
 }
 
 /// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers.

@@ -89,8 +89,16 @@ impl Task {
                     connection.session.set_routes(self.inputs.routes.borrow_and_update().clone().unwrap_or_default());
                 }
                 Ok(()) = self.inputs.interfaces.changed() => {
-                    if self.inputs.interfaces.borrow().next_hops(&self.peer, connection.local)? != connection.next_hops {
-                        return Ok(());
+                    let next_hops = self.inputs.interfaces.borrow().next_hops(&self.peer, connection.local);
+                    match next_hops {
+                        Ok(next_hops) if next_hops == connection.next_hops => {}
+                        Ok(_) => return Ok(()),
+                        // The router must not keep routes to an address that is gone.
+                        Err(error) => {
+                            connection.session.shut_down();
+                            connection.finish().await;
+                            return Err(error.into());
+                        }
                     }
                 }
             }

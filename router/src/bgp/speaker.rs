@@ -45,6 +45,8 @@ struct Speaker<'a> {
     own: Option<OwnPrefixes>,
     prefixes: Vec<BgpPrefix>,
     is_over_limit: bool,
+    /// Whether the routers have been left with the previous process's routes for as long as a restart may take.
+    is_overdue: bool,
     address_error: Option<String>,
 }
 
@@ -69,6 +71,7 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> R
         own: None,
         prefixes: Vec::new(),
         is_over_limit: false,
+        is_overdue: false,
         address_error: None,
     };
     tokio::select! {
@@ -94,9 +97,10 @@ impl Speaker<'_> {
             } else {
                 None
             };
-            let has_changed = catalog.borrow_mut().take_changed() || own != self.own;
+            let is_overdue = started.elapsed().as_secs() >= self.bgp.restart_time_s.map_or(0, u64::from);
+            let has_changed = catalog.borrow_mut().take_changed() || own != self.own || is_overdue != self.is_overdue;
             if has_changed {
-                self.own = own;
+                (self.own, self.is_overdue) = (own, is_overdue);
                 self.update_routes(&catalog.borrow());
             }
             let sessions = Vec::from_iter(self.sessions.iter().map(|session| session.borrow().clone()));
@@ -145,7 +149,8 @@ impl Speaker<'_> {
         if self.bgp.access.has_pods {
             kinds.extend(own.prefixes.iter().map(|prefix| (*prefix, BgpPrefixKind::Pods)));
         }
-        let is_complete = self.bgp.kubernetes.is_none() || catalog.is_complete();
+        kinds.retain(|prefix, kind| self.bgp.access.has_clients(*kind, prefix));
+        let is_complete = self.bgp.kubernetes.is_none() || catalog.is_complete() || self.is_overdue;
         self.routes
             .send_replace(Some(Arc::new(Routes { prefixes: BTreeSet::from_iter(kinds.keys().copied()), is_complete })));
         self.prefixes = kinds.into_iter().map(|(prefix, kind)| BgpPrefix::new(prefix, kind)).collect();
@@ -163,11 +168,23 @@ impl Speaker<'_> {
             };
             Some(format!("the BGP session with {} is down: {cause}", session.peer))
         });
+        let all_established = !sessions.is_empty() && sessions.iter().all(|it| it.state == BgpState::Established);
+        let unsent = [("ipv4", true), ("ipv6", false)].into_iter().filter(|(family, is_v4)| {
+            all_established
+                && sessions.iter().all(|session| session.families.iter().all(|name| name != family))
+                && self.prefixes.iter().any(|announced| announced.prefix.addr().is_ipv4() == *is_v4)
+        });
+        let unsent = unsent.map(|(family, _)| {
+            format!(
+                "no BGP session carries {family} routes; enable that family on the router and give the uplink such an address, or \
+                 remove its sources from --bgp-allow-unencrypted"
+            )
+        });
         let over_limit = self.is_over_limit.then(|| {
             format!("BGP announces only the first {MAX_SERVICE_ADDRESSES} Service addresses; narrow their ranges")
         });
         let watches = monitor.health().faults.into_iter().map(|fault| format!("BGP: {fault}"));
-        down.chain(over_limit).chain(watches).chain(self.address_error.clone()).collect()
+        down.chain(unsent).chain(over_limit).chain(watches).chain(self.address_error.clone()).collect()
     }
 
     fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<String>)) -> Bgp {

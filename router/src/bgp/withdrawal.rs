@@ -50,6 +50,10 @@ fn recorded(socket: &Path) -> Vec<BgpPeer> {
 
 /// Withdraws from all recorded peers and removes the files. Blocks for a few seconds at most.
 pub(crate) fn purge(config: &Config) -> io::Result<()> {
+    // The rest of the purge is refused while a daemon runs.
+    if std::os::unix::net::UnixStream::connect(&config.socket).is_ok() {
+        return Ok(());
+    }
     withdraw(recorded(&config.socket))?;
     record(&config.socket, &[]);
     DiskCache::purge(&config.state_dir.join(CACHE_DIRECTORY));

@@ -99,6 +99,13 @@ pub(crate) struct OutsideAccess {
 }
 
 impl OutsideAccess {
+    /// Whether any machine may use a prefix. Others are not announced.
+    pub(crate) fn has_clients(&self, kind: BgpPrefixKind, prefix: &IpNet) -> bool {
+        let is_public = matches!(kind, BgpPrefixKind::ExternalIp | BgpPrefixKind::LoadBalancer);
+        let sources = if is_public { &self.service_sources } else { &self.sources };
+        sources.iter().any(|source| source.addr().is_ipv4() == prefix.addr().is_ipv4())
+    }
+
     pub(crate) fn covers(&self, kind: BgpPrefixKind, address: std::net::IpAddr) -> bool {
         let ranges = match kind {
             BgpPrefixKind::ClusterIp => &self.cluster_ips,

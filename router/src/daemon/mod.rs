@@ -101,8 +101,8 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     require_capabilities()?;
     if config.purge {
-        purge_everything()?;
         crate::bgp::purge(&config)?;
+        purge_everything()?;
         leftovers::remove_runtime_files(&config.socket);
         leftovers::remove_caches(&config.socket, &config.state_dir);
         leftovers::report_sysctls();
@@ -110,6 +110,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     // Checks that nftables works. Without it, nothing stops packets from leaving unencrypted.
     nft::list_table("inet", guard::TABLE_NAME)?;
+    bgp.iter().try_for_each(crate::bgp::check_ranges)?;
     supervisor::install();
     match raise_open_file_limit() {
         Ok(limit) => tracing::debug!(limit, "raised the open file limit"),

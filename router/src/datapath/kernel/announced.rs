@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::POD_LINK_PREFIX;
 use super::desired::Overlay;
-use super::guard::{FAMILIES, KEEP_SOURCE, OverlayDevices, insert, rule};
+use super::guard::{CLEAR_BLOCKED, FAMILIES, KEEP_SOURCE, OverlayDevices, insert, rule};
 use super::perimeter::{FROM_OUTSIDE, OUTSIDE_SOURCE};
 use crate::config::OutsideAccess;
 
@@ -16,7 +16,8 @@ pub(crate) const COMMENT: &str = "bgp";
 
 /// Continues the guard script in the same transaction, directly after the perimeter's rules.
 pub(super) fn append(script: &mut String, overlay: &Overlay, access: &OutsideAccess) {
-    let arriving = OverlayDevices::new(overlay.clear.is_some()).except("iifname");
+    let devices = OverlayDevices::new(overlay.clear.is_some());
+    let (arriving, leaving) = (devices.except("iifname"), devices.except("oifname"));
     let drop = format!("counter name {OUTSIDE_SOURCE} drop comment \"{COMMENT}\"");
     let public = IpNet::aggregate(&[&access.external_ips[..], &access.load_balancer_ips].concat());
     for (ip, family, of_family) in FAMILIES {
@@ -43,8 +44,8 @@ pub(super) fn append(script: &mut String, overlay: &Overlay, access: &OutsideAcc
                 rule(script, KEEP_SOURCE, &format!("{to_pod} snat {ip} to {ip} saddr"));
             }
         }
-        // Before DNAT, which the perimeter takes for a permission, and before IPVS. An external IP that is an address of the
-        // receiving interface stays open, or the node itself would be cut off. ICMP errors come from any router on the path.
+        // Before DNAT, which the perimeter takes for a permission, and before IPVS. ICMP errors come from any router on the path.
+        // An address that the receiving interface gains later stays open, or the node itself would be cut off.
         for (ranges, sources) in [(&access.cluster_ips, &access.sources), (&public, &access.service_sources)] {
             if let Some(ranges) = set(ranges) {
                 let to_service =
@@ -53,6 +54,13 @@ pub(super) fn append(script: &mut String, overlay: &Overlay, access: &OutsideAcc
                 // What the service proxy has not translated would bounce between this node and the router.
                 let bounce = format!("{outsider} {ip} daddr {ranges} counter name {OUTSIDE_SOURCE} drop");
                 insert(script, FROM_OUTSIDE, &bounce);
+                // A pod's packet that was not translated here would reach the backend through the routers, unencrypted.
+                let from_pod = format!("ct direction original ct original {ip} saddr @overlay{family}");
+                insert(
+                    script,
+                    "guard",
+                    &format!("{leaving} {ip} daddr {ranges} {from_pod} counter name {CLEAR_BLOCKED} drop"),
+                );
             }
         }
     }

@@ -34,13 +34,16 @@ pub(super) struct Filters {
 
 impl Filters {
     pub(super) fn start(perimeter: Perimeter, manage_host_firewall: bool, netlink: &Netlink) -> Result<Self> {
+        // Like isolation, the list of permitted outside machines must hold during a flush.
+        let mut interlock = PolicyInterlock::default();
+        interlock.set_isolating(perimeter.announced.is_some());
         Ok(Self {
             installed: String::new(),
             transactions: Transactions::default(),
             perimeter,
             isolation: Isolation::default(),
             installed_pools: isolation::installed()?,
-            interlock: PolicyInterlock::default(),
+            interlock,
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
             tcp_listener: None,
             drops: PerimeterDrops::default(),
@@ -65,7 +68,7 @@ impl Filters {
     }
 
     pub(super) fn set_isolation(&mut self, isolation: Isolation) {
-        self.interlock.set_isolating(!isolation.pools.is_empty());
+        self.interlock.set_isolating(!isolation.pools.is_empty() || self.perimeter.announced.is_some());
         self.isolation = isolation;
     }
 

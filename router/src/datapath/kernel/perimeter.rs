@@ -36,7 +36,7 @@ pub(crate) struct Perimeter {
     /// The ranges of `--migrate-from`.
     pub(super) migrating_from: Vec<IpNet>,
     /// Set while BGP is on.
-    announced: Option<OutsideAccess>,
+    pub(super) announced: Option<OutsideAccess>,
     restrict_transit: bool,
     /// For each entry of [`FORWARDING`], whether the host had it off.
     enabled_by_us: [bool; 2],

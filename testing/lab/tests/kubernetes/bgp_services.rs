@@ -8,7 +8,7 @@ use meshwork_api::model::{Bgp, BgpPrefixKind};
 use meshwork_lab::{Host, Lab, Pod, Running};
 use serde_json::{Value, json};
 
-use crate::racks::{CLIENT, PORT, Racks, STRANGER, host_addresses, wait_for, wait_for_text, words};
+use crate::racks::{CLIENT, PORT, Racks, STRANGER, exchange, host_addresses, wait_for, wait_for_text, words};
 use crate::server::{ApiServer, WITHOUT_ACCOUNTS};
 use crate::support::wait_until;
 use crate::tools;
@@ -105,7 +105,7 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     let mut flags = chart_flags(h1, &h1.directory());
     flags.push(format!("--kubeconfig={}", kubeconfig.display()));
     racks.start_daemons(&flags);
-    let _proxies = [h1, h2].map(|host| kube_proxy(host, &kubeconfig));
+    let _second_proxy = kube_proxy(h2, &kubeconfig);
     let pod = h2.pod("web").unwrap();
     api.apply(&service("Local")).unwrap();
     set_endpoint(&api, &pod, true);
@@ -118,6 +118,12 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
         racks.wait_for_route(address, 2);
         racks.wait_for_client(address, pod.namespace());
     }
+    // The routers would carry this to h2, unencrypted, as long as nothing on h1 translates it.
+    let client = h1.pod("client").unwrap();
+    let from_pod = |address| exchange((client.namespace(), client.ipv4().unwrap()), (pod.namespace(), address), b"pod");
+    assert_eq!(from_pod(balanced), None);
+    let _first_proxy = kube_proxy(h1, &kubeconfig);
+    wait_until("the load balancer from a pod", || from_pod(balanced) == Some((client.ipv4().unwrap(), true)));
     let reaches =
         |number, address| racks.exchange(number, address, pod.namespace()).is_some_and(|(_, replied)| replied);
     wait_until("the cluster IP through the other node", || reaches(CLIENT, cluster_ip));

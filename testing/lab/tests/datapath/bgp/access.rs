@@ -36,6 +36,13 @@ fn only_permitted_machines_reach_pods_and_pod_traffic_stays_encrypted() {
     wait_until("SNAT", || racks.exchange(STRANGER, address, pods[0].namespace()) == Some((own, true)));
     racks.wait_for_client(address, pods[0].namespace());
 
+    // The paused daemon cannot repair its rules.
+    h2.pause().unwrap();
+    sh(h2.namespace(), "nft flush ruleset");
+    assert_blocked(&racks, STRANGER, &pods[1]);
+    h2.resume().unwrap();
+    pods[1].addresses().iter().for_each(|address| racks.wait_for_client(*address, pods[1].namespace()));
+
     pod_traffic_stays_encrypted(&racks, &pods);
     policy_sees_the_real_source(&racks, &pods[1]);
 }
