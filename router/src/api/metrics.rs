@@ -86,6 +86,7 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
     }
     subnet_routes::register(&mut registry, node.subnet_metrics().await.ok().flatten());
     super::service_proxy_metrics::register(&mut registry, node.service_proxy().await.ok().flatten());
+    super::bgp::register(&mut registry, &node.bgp().await.unwrap_or_default());
     match encode(&mut text, &registry) {
         Ok(()) => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";

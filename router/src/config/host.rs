@@ -80,6 +80,8 @@ pub struct HostSettings {
     #[command(flatten)]
     pub(crate) subnets: SubnetSettings,
     #[command(flatten)]
+    pub(crate) bgp: super::bgp::BgpSettings,
+    #[command(flatten)]
     pub(crate) tcp: super::TcpSettings,
 }
 

@@ -88,6 +88,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     let api_server = meshwork_kubernetes::Server::find(flags.kubeconfig.as_deref());
     let mut config = flags.resolve(&host_name())?;
     host.migration.apply(&mut config)?;
+    let bgp = host.bgp.resolve(&config.overlay_ranges(), api_server.clone())?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
     if is_idle {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -102,6 +103,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     require_capabilities()?;
     if config.purge {
+        crate::bgp::purge(&config)?;
         purge_everything()?;
         ServiceProxy::remove_files(&config);
         leftovers::remove_runtime_files(&config.socket);
@@ -111,13 +113,14 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     // Checks that nftables works. Without it, nothing stops packets from leaving unencrypted.
     nft::list_table("inet", guard::TABLE_NAME)?;
+    bgp.iter().try_for_each(crate::bgp::check_ranges)?;
     supervisor::install();
     match raise_open_file_limit() {
         Ok(limit) => tracing::debug!(limit, "raised the open file limit"),
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), proxy, log))
+    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), proxy, bgp, log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -179,6 +182,7 @@ async fn run(
     config: Config,
     settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
     proxy: Option<ServiceProxyConfig>,
+    bgp: Option<crate::config::BgpConfig>,
     log: LogFilter,
 ) -> Result<(), StartError> {
     let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
@@ -216,6 +220,7 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
+    let bgp = crate::bgp::start(bgp, &config, &node)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
@@ -232,6 +237,7 @@ async fn run(
     notify_service_manager();
     let stop = stop_requested(signals.terminate, signals.interrupt);
     let ended = node::run_with(parts, settings.0, tcp, requests, link_events, address_events, stop).await;
+    drop(bgp);
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
         let _ = takeover_task.await;

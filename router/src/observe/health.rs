@@ -1,9 +1,12 @@
 //! Holds the latest health measurements and records changes of readiness and health.
 
+use std::sync::Arc;
+
 use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
 use meshwork_api::service_proxy::ProxySummary;
+use meshwork_api::model::Bgp;
 
 use super::log::{EventLog, truncated};
 
@@ -23,6 +26,7 @@ pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
+    Bgp(Arc<Bgp>),
     ServiceProxy(ProxyHealth),
 }
 
@@ -42,6 +46,7 @@ pub(crate) struct Health {
     egress_fault: Option<String>,
     controller_fault: Option<String>,
     pub(crate) service_proxy: ProxyHealth,
+    bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_reasons: Option<Vec<String>>,
@@ -56,13 +61,18 @@ impl Health {
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
             Measurement::ServiceProxy(health) => self.service_proxy = health,
+            Measurement::Bgp(report) => self.bgp = report,
         }
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
-        let failed = failed.chain(&self.service_proxy.faults);
-        failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault).cloned()
+        let checks = failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault);
+        checks.chain(&self.bgp.problems).chain(&self.service_proxy.faults).cloned()
+    }
+
+    pub(crate) fn bgp(&self) -> Arc<Bgp> {
+        Arc::clone(&self.bgp)
     }
 
     /// Whether the node should get no new pods.

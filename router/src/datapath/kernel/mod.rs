@@ -10,6 +10,7 @@
 //! everything installed, so that pod traffic fails closed.
 
 pub(crate) mod balancer;
+pub(crate) mod announced;
 mod change_log;
 pub mod desired;
 pub mod driver;

@@ -1,0 +1,69 @@
+//! Announces this node's pod prefixes and Service addresses to routers. It learns no routes.
+//!
+//! It runs on its own thread, so that a busy event loop delays no keepalive, and it is a client of that loop.
+//!
+//! - [`speaker`]: collects the prefixes, starts the sessions and reports to the node
+//! - [`peer`]: keeps one session up; [`connection`] is one attempt
+//! - [`interfaces`]: chooses peers, sources and next hops from the host's addresses
+//! - [`services`]: the Service addresses that this node should attract
+//! - [`withdrawal`]: ends the graceful restart at routers that are no longer used
+
+mod connection;
+mod interfaces;
+mod peer;
+mod services;
+mod speaker;
+mod withdrawal;
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+pub(crate) use self::withdrawal::purge;
+use crate::config::{BgpConfig, Config, ConfigError};
+use crate::node::NodeHandle;
+
+/// Dropping this closes the connections without a notification, so the routers keep the routes for the next process.
+pub(crate) struct Running {
+    _stop: oneshot::Sender<()>,
+}
+
+/// The filters for Service addresses would cut off a node whose own address is among them.
+pub(crate) fn check_ranges(bgp: &BgpConfig) -> Result<(), ConfigError> {
+    // The speaker reports a failure to read them.
+    let interfaces = interfaces::Interfaces::read().unwrap_or_default();
+    for (setting, ranges) in [
+        ("--bgp-cluster-ips", &bgp.access.cluster_ips),
+        ("--bgp-external-ips", &bgp.access.external_ips),
+        ("--bgp-load-balancer-ips", &bgp.access.load_balancer_ips),
+    ] {
+        if let Some(own) = interfaces.on_link().find(|own| ranges.iter().any(|range| range.contains(own))) {
+            let message =
+                format!("the range contains this node's address {own}; list only ranges of Service addresses");
+            return Err(ConfigError::Value { setting, message });
+        }
+    }
+    Ok(())
+}
+
+/// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers.
+pub(crate) fn start(bgp: Option<BgpConfig>, config: &Arc<Config>, node: &NodeHandle) -> io::Result<Option<Running>> {
+    withdrawal::start(config, bgp.as_ref().map_or(&[], |bgp| &bgp.peers))?;
+    let Some(bgp) = bgp else { return Ok(None) };
+    let (runtime, (stop, stopped)) = (runtime()?, oneshot::channel());
+    let (config, node) = (Arc::clone(config), node.clone());
+    meshwork_supervisor::spawn_thread("bgp", move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = speaker::run(bgp, &config, &node) => {}
+                _ = stopped => {}
+            }
+        });
+    })?;
+    Ok(Some(Running { _stop: stop }))
+}
+
+fn runtime() -> io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
