@@ -179,6 +179,11 @@ bench: build
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-load --results docs/development/results/LOAD.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
 
+# Compares native routing with plain routing on hosts without Meshwork.
+.PHONY: bench-native
+bench-native: build
+	$(ROOT) $(BIN)/meshlab bench --native --rounds 15
+
 # Compares the cost of each packet processing step with the recorded baseline.
 bench-micro:
 	scripts/micro

@@ -36,6 +36,10 @@ ipamRecovery: ""
 # reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
+# Route pod traffic without encapsulation or encryption where the network delivers pod addresses; see
+# docs/guides/native-routing.md. It needs settings.MESHD_ENCRYPTION: trusted or "off".
+nativeRouting: false
+
 # Networks that every node of this cluster makes reachable from the mesh, such as [10.1.0.0/16]; see
 # docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
 advertiseRoutes: []

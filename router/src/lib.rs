@@ -6,7 +6,7 @@
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
 //! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine
-//! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
+//! - [`paths`]: tunnel peers, NAT traversal, VXLAN validation and native routing
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
 //! - `pools`: address pools that are created at run time, and their isolation
@@ -65,6 +65,8 @@ pub use fallback::fuzzing::parse_tcp_fallback_input;
 pub use floating::fuzzing::{floating_seeds, read_floating_input};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
+#[doc(hidden)]
+pub use paths::native::fuzzing::{native_routing_seeds, read_native_routing_input};
 #[doc(hidden)]
 pub use pools::fuzzing::{parse_pool_input, pool_input_seeds};
 #[doc(hidden)]

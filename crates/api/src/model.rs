@@ -4,6 +4,7 @@ mod clusters;
 mod floating;
 mod links;
 mod multicast;
+mod native;
 mod paths;
 mod pools;
 mod reports;
@@ -20,6 +21,7 @@ use ipnet::{IpNet, Ipv4Net};
 pub use links::{MeshLink, MeshLinks};
 use meshwork_wire::PeerId;
 pub use multicast::{Group, GroupSender, Multicast};
+pub use native::{NativePeer, NativeRouting, NativeSummary};
 pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };

@@ -75,6 +75,9 @@ spec:
         {{- with .Values.nodeEncryption }}
         - { name: MESHD_NODE_ENCRYPTION, value: {{ quote . }} }
         {{- end }}
+        {{- with .Values.nativeRouting }}
+        - { name: MESHD_NATIVE_ROUTING, value: {{ quote . }} }
+        {{- end }}
         {{- with .Values.advertiseRoutes }}
         - { name: MESHD_ADVERTISE_ROUTE, value: {{ join "," . | quote }} }
         {{- end }}

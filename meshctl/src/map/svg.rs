@@ -73,6 +73,7 @@ fn class_of(path: &Path) -> &'static str {
 fn describe(path: &Path, name: &impl Fn(&PeerId) -> String) -> String {
     let mut label = vec![match path.kind {
         PathKind::Direct => "direct".to_owned(),
+        PathKind::Vxlan if path.is_native() => "native".to_owned(),
         PathKind::Vxlan => "VXLAN".to_owned(),
         PathKind::Relay => format!("relay through {}", path.via.iter().map(name).collect::<Vec<_>>().join(" and ")),
     }];

@@ -105,11 +105,12 @@ fn candidate(candidate: &CandidatePath, name: impl Fn(&PeerId) -> String) -> Str
     format!("{hop} {time}{}", old.unwrap_or_default())
 }
 
-/// `direct 203.0.113.5:6783`, `vxlan 203.0.113.5:6784`, `relay via a1b2c3d4(node-1)`.
+/// `direct 203.0.113.5:6783`, `vxlan 203.0.113.5:6784`, `native 203.0.113.5`, `relay via a1b2c3d4(node-1)`.
 pub(crate) fn route(path: &Path, name: impl Fn(&PeerId) -> String) -> String {
     let kind = variant_name(&path.kind);
     match (path.kind, path.endpoint) {
         (PathKind::Relay, _) => format!("{kind} via {}", list(path.via.iter().map(name))),
+        (_, Some(endpoint)) if path.is_native() => format!("native {}", endpoint.ip()),
         (_, Some(endpoint)) => format!("{kind} {endpoint}"),
         (_, None) => kind,
     }

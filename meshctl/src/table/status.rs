@@ -38,6 +38,8 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.line("Encryption", &response.encryption);
     text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
     text.lines("NodeEncryption", report.node_encryption.map(enabled));
+    let native = report.native_routing.map(|native| format!("{} of {} eligible peers", native.routed, native.eligible));
+    text.lines("NativeRouting", native);
     text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
     text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));

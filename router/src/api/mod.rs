@@ -14,6 +14,7 @@ mod flows;
 pub mod fuzzing;
 mod leases;
 mod metrics;
+mod native_metrics;
 mod netcheck;
 mod ping;
 mod pods;

@@ -75,6 +75,9 @@ pub struct HostSettings {
     pub(crate) node_encryption: NodeEncryption,
 
     #[command(flatten)]
+    pub(crate) native: super::native_routing::NativeSettings,
+
+    #[command(flatten)]
     pub(crate) subnets: SubnetSettings,
     #[command(flatten)]
     pub(crate) tcp: super::TcpSettings,

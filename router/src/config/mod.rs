@@ -10,6 +10,7 @@ mod flags;
 mod help;
 mod host;
 mod migration;
+mod native_routing;
 mod node_encryption;
 mod pods;
 mod proxy;

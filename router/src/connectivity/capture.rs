@@ -9,6 +9,7 @@ use meshwork_sys::packet::Tap;
 
 use crate::datapath::kernel::vxlan::is_vxlan_link;
 use crate::datapath::kernel::{TUN_NAME, is_ours};
+use crate::paths::Permitted;
 
 /// Fits a marked packet with two encapsulations. Longer packets are filtered out, so bulk traffic adds no cost.
 const MAX_PACKET_BYTES: usize = 256;
@@ -48,17 +49,20 @@ impl Capture {
     }
 
     /// The verdict for a marked packet that was answered.
-    pub(super) fn verdict(&self, marker: &[u8], allows_vxlan: bool) -> (Verdict, String) {
-        judge(self.seen.get(marker).unwrap_or(&BTreeSet::new()), allows_vxlan)
+    pub(super) fn verdict(&self, marker: &[u8], permitted: Permitted) -> (Verdict, String) {
+        judge(self.seen.get(marker).unwrap_or(&BTreeSet::new()), permitted)
     }
 }
 
 /// Seeing the marker on the tunnel device is the positive control for not seeing it elsewhere.
-fn judge(interfaces: &BTreeSet<String>, allows_vxlan: bool) -> (Verdict, String) {
+fn judge(interfaces: &BTreeSet<String>, permitted: Permitted) -> (Verdict, String) {
     let vxlan = interfaces.iter().find(|name| is_vxlan_link(name));
     match interfaces.iter().find(|name| !is_ours(name)).or(vxlan) {
-        Some(name) if vxlan.is_some() && allows_vxlan => {
+        Some(name) if vxlan.is_some() && permitted.vxlan => {
             (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit VXLAN"))
+        }
+        Some(name) if permitted.native && !is_ours(name) => {
+            (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit native routing"))
         }
         Some(name) => (Verdict::Failed, format!("the payload is readable on {name}, outside a permitted VXLAN path")),
         None if interfaces.contains(TUN_NAME) => {
@@ -83,7 +87,8 @@ mod tests {
             (&[VXLAN_NAME, "eth0"], false, Verdict::Failed),
             (&[VXLAN_NAME, TUN_NAME], false, Verdict::Failed),
         ] {
-            assert_eq!(judge(&interfaces.iter().map(ToString::to_string).collect(), allows_vxlan).0, verdict);
+            let permitted = Permitted { vxlan: allows_vxlan, native: false };
+            assert_eq!(judge(&interfaces.iter().map(ToString::to_string).collect(), permitted).0, verdict);
         }
     }
 }

@@ -11,6 +11,7 @@ use meshwork_api::connectivity::{
 };
 use meshwork_api::model::Resolver;
 
+use crate::paths::Permitted;
 use super::capture::Capture;
 use super::link::Link;
 use super::round::{Exchange, Request, Round, udp_overhead};
@@ -114,7 +115,7 @@ impl Client {
     }
 
     /// Runs all checks against another endpoint, in at most four rounds.
-    pub(crate) fn check_pair(&mut self, target: &PairTarget, allows_vxlan: bool) -> io::Result<Vec<CheckResult>> {
+    pub(crate) fn check_pair(&mut self, target: &PairTarget, permitted: Permitted) -> io::Result<Vec<CheckResult>> {
         let routes = self.routes(&target.server.addresses);
         if routes.is_empty() {
             return Ok(vec![skipped(Check::PodToPod, "the nodes have no IP family in common")]);
@@ -144,20 +145,20 @@ impl Client {
             let reason = "packets between pods of one node do not leave it";
             results.extend(working.iter().map(|route| route.result(Check::Encryption, Verdict::Skipped, reason)));
         } else {
-            results.extend(self.check_encryption(&working, Request::Echo, allows_vxlan)?);
+            results.extend(self.check_encryption(&working, Request::Echo, permitted)?);
         }
         Ok(results)
     }
 
     /// Pings a node without endpoints. One family is enough, because its IPv6 address may be unusable.
-    pub(crate) fn check_node(&mut self, overlay: &[IpAddr], allows_vxlan: bool) -> io::Result<Vec<CheckResult>> {
+    pub(crate) fn check_node(&mut self, overlay: &[IpAddr], permitted: Permitted) -> io::Result<Vec<CheckResult>> {
         let Some(&route) = self.routes(overlay).first() else {
             return Ok(vec![skipped(Check::PodToNode, "the node has no overlay address in a common IP family")]);
         };
         let ping = route.exchange(ECHO_PORT, Request::Ping(random_payload(MARKER_LEN)));
         let mut results = self.run_planned(vec![(Check::PodToNode, route, ping)])?;
         if results.iter().all(|result| result.verdict == Verdict::Passed) {
-            results.extend(self.check_encryption(&[route], Request::Ping, allows_vxlan)?);
+            results.extend(self.check_encryption(&[route], Request::Ping, permitted)?);
         } else {
             results.push(route.result(Check::Encryption, Verdict::Skipped, "pod-to-node failed"));
         }
@@ -271,7 +272,7 @@ impl Client {
         &mut self,
         routes: &[Route],
         request: fn(Vec<u8>) -> Request,
-        allows_vxlan: bool,
+        permitted: Permitted,
     ) -> io::Result<Vec<CheckResult>> {
         if routes.is_empty() {
             return Ok(Vec::new());
@@ -283,7 +284,7 @@ impl Client {
         let mut capture = Capture::start(markers.clone())?;
         self.run_and_listen(&mut exchanges, Some(&mut capture))?;
         let results = routes.iter().zip(&markers).zip(&exchanges).map(|((route, marker), exchange)| {
-            match (capture.verdict(marker, allows_vxlan), exchange.outcome()) {
+            match (capture.verdict(marker, permitted), exchange.outcome()) {
                 ((verdict, _), Err(lost)) if verdict != Verdict::Failed => route.outcome(Check::Encryption, Err(lost)),
                 ((verdict, detail), _) => route.result(Check::Encryption, verdict, detail),
             }

@@ -13,7 +13,7 @@ use crate::flows::accounting;
 use crate::runtime_files;
 
 /// Suffixes of the files that the daemon keeps beside its control socket.
-const RUNTIME_FILES: [&str; 9] = [
+const RUNTIME_FILES: [&str; 11] = [
     "alive",
     "alive.new",
     "floating",
@@ -21,6 +21,8 @@ const RUNTIME_FILES: [&str; 9] = [
     "floating.new",
     "links",
     "links.new",
+    "native",
+    "native.new",
     "routes",
     "routes.new",
 ];

@@ -86,6 +86,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     let is_idle = flags.idle;
     let mut config = flags.resolve(&host_name())?;
     host.migration.apply(&mut config)?;
+    host.native.validate(&config)?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
     if is_idle {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -28,6 +28,7 @@ use crate::ipam::owners::prefixes_of;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::membership::keyrings::{self, KeyringUpdate};
+use crate::paths::native::{self, NativeRecords};
 use crate::paths::probe_socket::Frame;
 use crate::paths::vxlan_peers;
 use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
@@ -153,6 +154,7 @@ impl Node {
             }
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
+            NativeRecords::ID => self.dirty.paths |= self.native.is_enabled(),
             Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
             PoolDefinitions::ID | PoolMembers::ID => self.dirty.paths |= self.pools.peer_changed(&self.mesh, origin),
@@ -246,6 +248,7 @@ impl Node {
         let secrets = self.mesh.trust().secrets();
         self.fallback.set_secrets(secrets);
         self.vxlan.set_secrets(secrets);
+        self.native.set_secrets(secrets);
         self.io.tunnel.set_secrets(secrets.clone());
         self.peering.set_secrets(secrets, self.mesh.trust());
     }
@@ -387,6 +390,7 @@ impl Node {
         }
         self.vxlan.handle_timeout(now, &self.mesh, self.peering.links(), |peer| self.io.tunnel.path(peer));
         self.apply_vxlan_outputs();
+        self.handle_native_timeout(now);
 
         self.peering.handle_timeout(now, &mut self.mesh.link_driver());
         match self.rollback.handle_timeout(now) {
@@ -407,7 +411,8 @@ impl Node {
             self.endpoints_changed();
         }
         let (config, view) = (self.mesh.config(), self.io.allocator.view());
-        if let Some(test) = self.self_test.poll(now, config, &view, self.own.addresses(), &self.path_monitor) {
+        let paths = (&self.path_monitor, &self.native);
+        if let Some(test) = self.self_test.poll(now, config, &view, self.own.addresses(), paths) {
             let results = self.io.self_tests.clone();
             tokio::task::spawn_blocking(move || results.blocking_send(test()).is_ok());
         }
@@ -437,7 +442,28 @@ impl Node {
         }
     }
 
+    pub(super) fn configure_native(&mut self, now: Instant, view: &View) {
+        if self.native.is_enabled() {
+            let (holders, addresses, mtu) = (self.floating.holders(), self.host.addresses(), self.host.mtu());
+            let inputs = native::Inputs { view, holders: &holders, addresses, mtu };
+            self.native.configure(now, &mut self.mesh.writer(), inputs, &mut self.io.netlink);
+        }
+    }
+
+    fn handle_native_timeout(&mut self, now: Instant) {
+        let (tunnel, links) = (&self.io.tunnel, self.peering.links());
+        let heard = |peer| tunnel.path(peer).and_then(|path| path.heard).max(links.last_received(peer));
+        let outcome = self.native.handle_timeout(now, &self.mesh, &self.vxlan, heard);
+        for peer in outcome.suspects {
+            tunnel.open(peer);
+            tunnel.ask(peer);
+        }
+        self.dirty.overlay |= outcome.has_changed;
+        self.dirty.paths |= outcome.needs_configuring;
+    }
+
     pub(super) fn handle_host_reading(&mut self, reading: Reading) {
+        self.dirty.paths |= self.native.reread_underlay(self.mesh.config(), &mut self.io.netlink);
         self.dirty.paths |= self.subnets.have_networks_changed(self.mesh.config());
         match self.io.host_reader.end(reading).map(|underlay| self.host.update(&self.mesh, underlay)) {
             Ok(true) => {

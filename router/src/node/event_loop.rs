@@ -66,6 +66,7 @@ pub(crate) async fn run_with(
             Some(event) = addresses.recv() => node.handle_address_event(Instant::now(), event),
             Some(request) = requests.0.recv() => request(&mut node),
             Some(frame) = inputs.frames.recv() => node.handle_vxlan_frame(Instant::now(), frame),
+            packets = node.native.receive() => node.dirty.overlay |= node.native.handle_packets(Instant::now(), &packets),
             Some(reading) = inputs.readings.recv() => node.handle_host_reading(reading),
             Some(outcome) = inputs.self_tests.recv() => node.self_test.finished(outcome),
             () = fallback_changed.notified() => node.fallback.wake(),

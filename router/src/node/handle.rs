@@ -38,6 +38,7 @@ use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
 use crate::observe::work::Work;
 use crate::paths;
+use crate::paths::Permitted;
 use crate::peering::control::inbound_probe::InboundProbes;
 use crate::pools::PoolError;
 use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
@@ -190,8 +191,11 @@ impl NodeHandle {
         fn path(peer: PeerId) -> Option<model::Path> = node.path(peer);
         fn probe_tunnel(peer: PeerId) -> bool = node.io.tunnel.probe(peer);
         fn last_tunnel_probe(peer: PeerId) -> Option<ProbeSample> = node.io.tunnel.probe_sample(peer);
-        fn probe_vxlan(peer: PeerId) -> bool = node.vxlan.probe_now(Instant::now(), peer);
-        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.vxlan.last_probe(peer);
+        fn probe_vxlan(peer: PeerId) -> bool =
+            node.native.probe_now(Instant::now(), peer) || node.vxlan.probe_now(Instant::now(), peer);
+        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.native.last_probe(peer).or_else(|| node.vxlan.last_probe(peer));
+        fn native_report() -> Option<model::NativeRouting> = node.native.report();
+        fn native_routing() -> Option<model::NativeSummary> = node.native.summary();
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
         fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
@@ -251,7 +255,8 @@ impl NodeHandle {
             -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
-        fn allows_vxlan(peer: PeerId) -> bool = node.vxlan.is_allowed(peer);
+        fn unencrypted_paths(peer: PeerId) -> Permitted =
+            Permitted { vxlan: node.vxlan.is_allowed(peer), native: node.native.is_allowed(&node.vxlan, peer) };
         fn cluster_domain() -> Option<String> =
             Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();

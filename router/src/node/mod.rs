@@ -78,6 +78,7 @@ use crate::observe::log::EventLog;
 use crate::observe::work::Work;
 use crate::paths::endpoints::Endpoints;
 use crate::paths::monitor::PathMonitor;
+use crate::paths::native::NativeRouting;
 use crate::paths::probe_socket::{MAX_QUEUED_FRAMES, ProbeSocket};
 use crate::paths::self_test::SelfTest;
 use crate::paths::tunnel_peers::TunnelPeers;
@@ -134,6 +135,7 @@ pub struct Node {
     endpoints: Endpoints,
     tunnel_peers: TunnelPeers,
     vxlan: VxlanPeers,
+    native: NativeRouting,
 
     zone: MeshZone,
     static_records: StaticRecords,
@@ -248,6 +250,7 @@ impl Node {
             endpoints: Endpoints::new(now, config.advertise.clone()),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
+            native: NativeRouting::start(now, &mesh, settings.native.native_routing, &mut netlink),
             zone: MeshZone::new(now, mesh.me()),
             static_records: StaticRecords::new(now, &mut mesh.writer(), restored.dns_records.clone()),
             exports: Exports::new(restored.exports.clone()),
@@ -302,6 +305,7 @@ impl Node {
             self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
             self.vxlan.poll_timeout(now),
+            self.native.poll_timeout(),
             throttled(&self.allocator_batch),
             throttled(&self.datapath_batch),
             self.io.host_reader.timeout(),
@@ -419,11 +423,13 @@ impl Node {
             }
             self.vxlan.configure(now, &self.mesh, &view, links, self.host.addresses(), self.host.mtu());
             self.apply_vxlan_outputs();
+            self.configure_native(now, &view);
             self.dirty.overlay = true;
         }
         if std::mem::take(&mut self.dirty.overlay) {
             self.update_pools(now);
             self.update_dns_clients();
+            self.native.flush(&self.vxlan, |traffic| self.io.kernel.set_native_traffic(traffic));
             self.io.kernel.apply(self.overlay());
             self.subscriptions.links_changed();
         }

@@ -117,7 +117,7 @@ impl Node {
         reasons.extend(self.host.faults().chain(self.rollback.fault()));
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
         reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
-        reasons.extend(self.node_addresses.fault(&self.mesh));
+        reasons.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
         reasons.extend(self.pools.faults());
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         let view = self.io.allocator.view();
@@ -268,7 +268,7 @@ impl Node {
     pub(super) fn paths_report(&self) -> model::PathsReport {
         let (paths, tcp) = self.describe_paths(self.io.tunnel.paths());
         let mut report = paths::report::with_idle_peers(&self.mesh, paths, self.io.tunnel.idle_peers());
-        report.tcp = tcp;
+        (report.tcp, report.native) = (tcp, self.native.report());
         report
     }
 
@@ -281,6 +281,7 @@ impl Node {
         let (kernel, relayed) = (self.io.kernel.health(), self.io.tunnel.relayed());
         let mut paths = paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel, relayed, self.host.mtu());
         let tcp = self.fallback.resolve_paths(&mut paths.paths);
+        self.native.describe(&self.vxlan, &mut paths.paths);
         (paths, tcp)
     }
 

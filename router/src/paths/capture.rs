@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_sys::netlink::Netlink;
 use meshwork_sys::packet::Tap;
+use socket2::{Domain, Socket, Type};
 
 use crate::datapath::kernel::is_ours;
 
@@ -32,7 +33,7 @@ const TCP_OVERHEAD: std::ops::RangeInclusive<usize> = 98..=166;
 /// The addresses of a test packet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TestPacket {
-    /// This node's overlay address.
+    /// An overlay address that this node owns.
     pub(crate) from: Ipv4Addr,
     /// An address that the peer owns.
     pub(crate) to: Ipv4Addr,
@@ -59,7 +60,11 @@ pub(crate) fn capture(test: TestPacket, marks: [[u8; MARKER_LEN]; 2]) -> io::Res
     let overlay_interfaces = overlay_interfaces()?;
     let tap = Tap::open(MAX_PACKET_BYTES)?;
     let [mark, control] = marks;
-    let sender = UdpSocket::bind((test.from, 0))?;
+    let sender = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    // The source may be a pod address, which no interface of the host has.
+    sender.set_ip_transparent_v4(true)?;
+    sender.bind(&SocketAddr::from((test.from, 0)).into())?;
+    let sender = UdpSocket::from(sender);
     sender.set_ttl(1)?;
     sender.send_to(&mark, (test.to, PORT))?;
     let loopback = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;

@@ -84,6 +84,7 @@ fn describe(mesh: &Mesh, path: &Path, reason: &str) -> String {
     let relays: Vec<_> = path.via.iter().map(|relay| mesh.label(*relay)).collect();
     match path.kind {
         PathKind::Relay => format!("relay via {}: {reason}", relays.join(" and ")),
+        PathKind::Vxlan if path.is_native() => format!("native{}: {reason}", to.trim_end_matches(":0")),
         PathKind::Vxlan => format!("vxlan{to}: {reason}"),
         PathKind::Direct => format!("direct{to}: {reason}"),
     }

@@ -8,6 +8,7 @@ use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PathKind};
 
 use super::capture::{Captured, TestPacket, capture};
 use super::monitor::PathMonitor;
+use super::native::NativeRouting;
 use crate::config::Config;
 use crate::ipam::allocator::View;
 use crate::ipam::first_v4;
@@ -53,7 +54,7 @@ impl SelfTest {
         config: &Config,
         view: &View,
         own: &[IpAddr],
-        paths: &PathMonitor,
+        (paths, native): (&PathMonitor, &NativeRouting),
     ) -> Option<impl FnOnce() -> Outcome + use<>> {
         if now < self.next {
             return None;
@@ -67,7 +68,9 @@ impl SelfTest {
             IpNet::V6(_) => None,
         });
         let (peer, is_vxlan) = (path.nickname.clone(), path.kind == PathKind::Vxlan);
-        let test = TestPacket { from: first_v4(own)?, to: to?, endpoint: path.endpoint.filter(|_| !is_vxlan) };
+        // Only packets from pod addresses can take a native route.
+        let [pod, routed] = native.test_addresses(path.peer);
+        let test = TestPacket { from: pod.or(first_v4(own))?, to: routed.or(to)?, endpoint: path.endpoint.filter(|_| !is_vxlan) };
         if std::mem::replace(&mut self.is_running, true) {
             return None;
         }

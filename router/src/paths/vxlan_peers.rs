@@ -28,10 +28,10 @@ use crate::peering::links::Links;
 
 /// How long the previous process's paths are kept for peers that are still unknown. Rejoining takes a second or two, but if
 /// the other daemons are down, the kernel keeps forwarding while the operator repairs them.
-const INHERITED_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const INHERITED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two nodes do not leave VXLAN at the same moment, so packets are still accepted, but not sent, for this long.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 pub(crate) enum Output {
     /// The desired kernel state changed.
@@ -48,6 +48,15 @@ pub(crate) fn local_terms(config: &Config, host: &[IpAddr]) -> VxlanSettings {
     }
     let addresses = host.iter().take(MAX_ENDPOINTS).copied().collect();
     VxlanSettings { port: config.vxlan_port, addresses, trusted: config.trusted.clone() }
+}
+
+/// Whether this node's own settings allow unencrypted traffic with an underlay address.
+pub(super) fn allows_unencrypted(config: &Config, remote: IpAddr) -> bool {
+    match config.encryption {
+        Encryption::Required => false,
+        Encryption::Trusted => config.trusted.iter().any(|subnet| subnet.contains(&remote)),
+        Encryption::Off => true,
+    }
 }
 
 pub(crate) struct VxlanPeers {
@@ -69,11 +78,7 @@ impl VxlanPeers {
     /// Keeps the `inherited` paths that the local configuration still allows.
     pub(crate) fn new(now: Instant, mesh: &Mesh, mut inherited: BTreeMap<[u8; 6], Inherited>) -> Self {
         let draining = inherited.values().map(|path| path.remote).collect();
-        inherited.retain(|_, path| match mesh.config().encryption {
-            Encryption::Required => false,
-            Encryption::Trusted => mesh.config().trusted.iter().any(|subnet| subnet.contains(&path.remote)),
-            Encryption::Off => true,
-        });
+        inherited.retain(|_, path| allows_unencrypted(mesh.config(), path.remote));
         Self {
             paths: VxlanPaths::default(),
             keys: ProbeKeys::new(mesh.trust().secrets()),
@@ -211,6 +216,12 @@ impl VxlanPeers {
     /// Whether both nodes' settings allow VXLAN, and the operator has not forced encryption.
     pub(crate) fn is_allowed(&self, peer: PeerId) -> bool {
         self.paths.standing(peer).is_some() && !self.forced.is_sealed(peer)
+    }
+
+    /// Why a peer must use the tunnel, even if another unencrypted path works.
+    pub(super) fn needs_tunnel(&self, peer: PeerId) -> Option<&'static str> {
+        let forced = self.forced.is_sealed(peer).then_some("the operator forced encryption");
+        forced.or_else(|| self.paths.is_lossy(peer).then_some("the underlay loses too many packets"))
     }
 
     /// `None` if VXLAN is not allowed with the peer.

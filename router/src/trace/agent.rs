@@ -177,7 +177,9 @@ impl Agent {
         {
             pod_links.extend(lease.addresses.iter().map(|address| (*address, lease.host_interface.clone())));
         }
-        Ok(Surroundings { pod_links, policy_controller: self.policy_controller.clone() })
+        let peers = self.node.native_report().await?.into_iter().flat_map(|native| native.peers);
+        let native = peers.flat_map(|peer| peer.routed).collect();
+        Ok(Surroundings { pod_links, policy_controller: self.policy_controller.clone(), native })
     }
 
     /// The session ends after its lifetime even if the coordinator has gone.

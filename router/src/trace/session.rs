@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use meshwork_api::client::Client;
 use meshwork_api::trace::PacketVerdicts;
 use meshwork_sys::inject::Injector;
@@ -15,7 +16,7 @@ use super::fault::{self, Circumstances};
 use super::flow::{Flow, Kind};
 use super::journey::{Journey, Recorder};
 use super::kube_proxy::IPVS_LINK;
-use super::protocol::{Leg, Observation, Probe};
+use super::protocol::{End, Leg, Observation, Probe};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::firewall::{Culprit, Hook, Interface, Transit};
 use crate::health::packet::{Packet, Phase, Protocol};
@@ -33,6 +34,8 @@ pub(super) struct Surroundings {
     /// The host interface of each local pod address.
     pub(super) pod_links: BTreeMap<IpAddr, String>,
     pub(super) policy_controller: PathBuf,
+    /// The peers' prefixes that are routed natively, and so belong to the mesh on any interface.
+    pub(super) native: Vec<IpNet>,
 }
 
 pub(super) struct Session {
@@ -145,12 +148,12 @@ impl Session {
         let is_ipvs_address = !journey.has_ended() && is_ipvs_address(links, destination.ip());
         let known =
             Circumstances { input, output, dead_link, forwarding_off, is_ipvs_address, culprit, policy, response };
-        Leg {
-            first: journey.first,
-            last: journey.last,
-            met_policy: journey.met_policy,
-            end: fault::end(journey, known),
-        }
+        let is_native = self.surroundings.native.iter().any(|prefix| prefix.contains(&destination.ip()));
+        let end = match fault::end(journey, known) {
+            End::Outside(interface) if is_native => End::Mesh(interface),
+            end => end,
+        };
+        Leg { first: journey.first, last: journey.last, met_policy: journey.met_policy, end }
     }
 }
 

@@ -9,6 +9,7 @@ use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStatus,
 use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
+use crate::datapath::kernel::{TUN_NAME, is_ours};
 use crate::health::packet::Protocol;
 use crate::rpc::RpcError;
 
@@ -229,7 +230,12 @@ impl Evidence {
                         format!("if a direct path is expected, test it with `meshctl trace {source} {address} --udp`"),
                     )
             }
-            PathKind::Vxlan => step(format!("to {target} over VXLAN, unencrypted{rtt}")),
+            // With native routing, the path depends on the packet's addresses.
+            PathKind::Vxlan => step(match &request.end {
+                End::Mesh(name) if !is_ours(name) => format!("to {target} by native routing, unencrypted{rtt}"),
+                End::Mesh(name) if name == TUN_NAME => format!("to {target} through the tunnel, encrypted"),
+                _ => format!("to {target} over VXLAN, unencrypted{rtt}"),
+            }),
             PathKind::Direct => step(format!("to {target}{over}, direct and encrypted{rtt}")),
         }
     }

@@ -60,6 +60,7 @@ targets!(
     gossip,
     firewall,
     floating,
+    native,
     keys,
     credentials,
     admission,

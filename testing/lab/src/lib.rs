@@ -68,5 +68,5 @@ pub use traffic::capture::Capture;
 pub use traffic::iperf::{Iperf, Throughput};
 pub use traffic::ping::{MAX_MARKER, Ping, PingStats};
 pub use traffic::stream::Stream;
-pub use traffic::{pcap, sequenced, switching};
+pub use traffic::{native, pcap, sequenced, switching};
 pub use wait::{Progress, eventually};

@@ -13,7 +13,7 @@ use crate::openapi::schema;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PathKind {
-    /// Unencrypted kernel VXLAN.
+    /// Unencrypted kernel VXLAN, or native routing if the port of the endpoint is 0.
     Vxlan,
     /// Encrypted UDP directly to the peer.
     Direct,
@@ -120,6 +120,15 @@ pub struct Path {
     /// All encrypted candidate paths.
     #[serde(default)]
     pub ways: Vec<CandidatePath>,
+}
+
+impl Path {
+    /// Whether pod packets are routed without encapsulation. Released clients accept no further [`PathKind`], so such a path
+    /// has the unencrypted kind, and no UDP port.
+    #[must_use]
+    pub fn is_native(&self) -> bool {
+        self.kind == PathKind::Vxlan && self.endpoint.is_some_and(|endpoint| endpoint.port() == 0)
+    }
 }
 
 /// The encryption self-test, which captures a marked packet as it leaves the host.

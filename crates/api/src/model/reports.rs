@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{Paths, PeerName, Removed, Status, TcpFallback};
+use super::{NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -31,6 +31,9 @@ pub struct StatusReport {
     /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
     #[serde(default)]
     pub policy_controller: Option<bool>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native_routing: Option<NativeSummary>,
 }
 
 impl From<Status> for StatusReport {
@@ -43,6 +46,7 @@ impl From<Status> for StatusReport {
             tcp_fallback: None,
             key_ids: Vec::new(),
             policy_controller: None,
+            native_routing: None,
         }
     }
 }
@@ -63,13 +67,16 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub tcp: Vec<PeerId>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native: Option<NativeRouting>,
 }
 
 impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle, tcp: Vec::new() }
+        Self { paths, idle, tcp: Vec::new(), native: None }
     }
 }
 

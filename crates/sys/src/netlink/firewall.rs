@@ -26,11 +26,12 @@ const GENERATION_ID: u16 = 1;
 const NEW_OBJECT: u16 = 18;
 const GET_OBJECT: u16 = 19;
 /// `NFTA_OBJ_NAME`, `NFTA_OBJ_TYPE` and `NFTA_OBJ_DATA`; of the type, `NFT_OBJECT_COUNTER`; of the data,
-/// `NFTA_COUNTER_PACKETS`.
+/// `NFTA_COUNTER_BYTES` and `NFTA_COUNTER_PACKETS`.
 const OBJECT_NAME: u16 = 2;
 const OBJECT_TYPE: u16 = 3;
 const OBJECT_DATA: u16 = 4;
 const OBJECT_COUNTER: u32 = 1;
+const COUNTER_BYTES: u16 = 1;
 const COUNTER_PACKETS: u16 = 2;
 /// Maximum attempts at a dump that concurrent changes interrupt.
 const MAX_DUMP_ATTEMPTS: usize = 20;
@@ -82,12 +83,21 @@ pub fn firewall_generation() -> Result<u32> {
 
 /// Packet counts of the named counters in an `inet` table. Fails with [`Error::is_not_found`] if the table is absent.
 pub fn firewall_counters(table: &str) -> Result<BTreeMap<String, u64>> {
+    list_counters(table, false)
+}
+
+/// Like [`firewall_counters`], but counts bytes.
+pub fn firewall_byte_counters(table: &str) -> Result<BTreeMap<String, u64>> {
+    list_counters(table, true)
+}
+
+fn list_counters(table: &str, in_bytes: bool) -> Result<BTreeMap<String, u64>> {
     const OPERATION: &str = "list nftables counters";
     let name = string(TABLE_NAME, table);
     let kind = attribute(OBJECT_TYPE, &OBJECT_COUNTER.to_be_bytes());
     for _ in 0..MAX_DUMP_ATTEMPTS {
         let mut exchange = send_request(OPERATION, GET_OBJECT, NLM_F_DUMP, &[name.as_slice(), &kind].concat())?;
-        let mut listing = CounterDump::default();
+        let mut listing = CounterDump { in_bytes, ..CounterDump::default() };
         while !listing.ended {
             listing.read(&exchange.next()?);
         }
@@ -119,6 +129,7 @@ fn send_request(operation: &'static str, message: u16, flags: u16, attributes: &
 /// A dump in progress.
 #[derive(Default)]
 struct CounterDump {
+    in_bytes: bool,
     counters: BTreeMap<String, u64>,
     /// A concurrent change interrupted the dump.
     changed: bool,
@@ -130,7 +141,7 @@ impl CounterDump {
         for message in Message::all(datagram) {
             self.changed |= message.is_interrupted();
             self.ended |= message.is_last();
-            self.counters.extend(message.counter());
+            self.counters.extend(message.counter(if self.in_bytes { COUNTER_BYTES } else { COUNTER_PACKETS }));
         }
     }
 }
@@ -159,11 +170,11 @@ impl Message<'_> {
     }
 
     /// Parses a counter's name and packet count.
-    fn counter(&self) -> Option<(String, u64)> {
+    fn counter(&self, unit: u16) -> Option<(String, u64)> {
         let name = self.is_firewall(NEW_OBJECT).then(|| self.attribute(OBJECT_NAME))??;
-        let packets = find(&self.attribute(OBJECT_DATA)?, COUNTER_PACKETS)?;
-        let packets = u64::from_be_bytes(packets.as_slice().try_into().ok()?);
-        Some((String::from_utf8_lossy(text(&name)).into_owned(), packets))
+        let count = find(&self.attribute(OBJECT_DATA)?, unit)?;
+        let count = u64::from_be_bytes(count.as_slice().try_into().ok()?);
+        Some((String::from_utf8_lossy(text(&name)).into_owned(), count))
     }
 }
 

@@ -1,9 +1,12 @@
 //! Receives packets logged by firewall rules (NFLOG, `linux/netfilter/nfnetlink_log.h`).
 
+use std::os::fd::{AsRawFd, RawFd};
+
 use netlink_packet_core::NLM_F_ACK;
 
 use super::netfilter::{Message, NetfilterSocket, Subsystem, attribute, text};
-use crate::Result;
+use crate::sockopt::set_receive_buffer;
+use crate::{Error, Result};
 
 /// `NFULNL_MSG_PACKET` and `NFULNL_MSG_CONFIG`.
 const PACKET: u16 = 0;
@@ -58,6 +61,27 @@ impl PacketLog {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// The packets of the next queued datagram, or `None` if there is none. Does not block.
+    pub fn queued_packets(&mut self) -> Result<Option<Vec<LoggedPacket>>> {
+        match self.0.next() {
+            Ok(datagram) => Ok(Some(read(&datagram).collect())),
+            Err(error) if error.errno() == Some(libc::EAGAIN) => Ok(None),
+            Err(error) if [Some(libc::ENOBUFS), Some(libc::EINTR)].contains(&error.errno()) => Ok(Some(Vec::new())),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sets the size of the queue, in which each datagram takes up several kilobytes.
+    pub fn set_queue_bytes(&self, bytes: usize) -> Result<()> {
+        set_receive_buffer(&self.0.socket, bytes).map_err(|source| Error::refused("enlarge the firewall log", source))
+    }
+}
+
+impl AsRawFd for PacketLog {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.socket.as_raw_fd()
     }
 }
 

@@ -15,6 +15,7 @@ mod foreign;
 mod interlock;
 mod link;
 mod log;
+mod lookup;
 mod neighbour;
 mod netfilter;
 mod nexthop;
@@ -37,12 +38,15 @@ use netlink_packet_route::AddressFamily;
 pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
 pub use address::InterfaceAddress;
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
-pub use firewall::{FirewallTable, TableFamily, firewall_counters, firewall_generation, firewall_table};
+pub use firewall::{
+    FirewallTable, TableFamily, firewall_byte_counters, firewall_counters, firewall_generation, firewall_table,
+};
 pub use flow_rule::{FlowAction, FlowRule};
 pub use foreign::{delete_ip_sets, delete_ovs_datapath, ip_sets};
 pub use interlock::Interlock;
 pub use link::{Link, Traffic, Veth};
 pub use log::{LoggedPacket, PacketLog};
+pub use lookup::NextHop;
 pub use neighbour::{Forwarding, Neighbour};
 pub use nexthop::Nexthop;
 pub use route::{Route, RouteFilter, RouteKind, RouteMtu};

@@ -225,6 +225,11 @@ pub(super) fn read(answer: &RouteNetlinkMessage) -> Option<Route> {
 }
 
 fn read_in(wanted: u32, answer: &RouteNetlinkMessage) -> Option<Route> {
+    read_any(answer).filter(|(table, _)| *table == wanted).map(|(_, route)| route.canonical())
+}
+
+/// A route as the kernel reports it, with the number of its table.
+pub(super) fn read_any(answer: &RouteNetlinkMessage) -> Option<(u32, Route)> {
     let RouteNetlinkMessage::NewRoute(message) = answer else { return None };
     let header = &message.header;
     let mut route = Route::new(destination(message)?);
@@ -247,7 +252,7 @@ fn read_in(wanted: u32, answer: &RouteNetlinkMessage) -> Option<Route> {
             _ => {}
         }
     }
-    (table == wanted).then(|| route.canonical())
+    Some((table, route))
 }
 
 /// The destination; a default route is listed without one.

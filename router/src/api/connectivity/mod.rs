@@ -121,11 +121,11 @@ async fn check_pair(
         let check = if server.is_some() { Check::PodToPod } else { Check::PodToNode };
         return unchecked(check, Verdict::Skipped, "the source node accepts no secret of the destination's cluster");
     }
-    let allows_vxlan = node.allows_vxlan(participant.node).await?;
+    let permitted = node.unencrypted_paths(participant.node).await?;
     let Some(server) = server else {
         let overlay = node.node_pods([participant.node].into()).await?.into_iter().flat_map(|node| node.overlay);
         let overlay: Vec<IpAddr> = overlay.collect();
-        return with_client(endpoints, move |client| client.check_node(&overlay, allows_vxlan)).await;
+        return with_client(endpoints, move |client| client.check_node(&overlay, permitted)).await;
     };
     let (name, mut is_known, mut service) = (participant.server(), false, Vec::new());
     for _ in 0..GOSSIP_POLLS {
@@ -145,7 +145,7 @@ async fn check_pair(
         let cause = "the source node has not learned the destination's endpoint by gossip; see `meshctl connections`";
         return unchecked(Check::PodToPod, Verdict::Failed, cause);
     }
-    with_client(endpoints, move |client| client.check_pair(&PairTarget { participant, server, service }, allows_vxlan))
+    with_client(endpoints, move |client| client.check_pair(&PairTarget { participant, server, service }, permitted))
         .await
 }
 

@@ -22,6 +22,7 @@ use tokio::task::spawn_blocking;
 use super::desired::Overlay;
 use super::filters::{Filters, PerimeterDrops};
 use super::isolation::Isolation;
+use super::native::NativeTraffic;
 use super::node_traffic::NodeTraffic;
 use super::perimeter::Perimeter;
 use super::subnet_traffic::SubnetTraffic;
@@ -57,6 +58,7 @@ pub(super) enum Request {
     ProtectPolicy(bool),
     NodeTraffic(NodeTraffic),
     SubnetTraffic(SubnetTraffic),
+    NativeTraffic(NativeTraffic),
     Isolation(Isolation),
     TcpListener(Option<SocketAddr>),
     Stop,
@@ -222,6 +224,11 @@ impl KernelDriver {
     /// Sets the subnet routes. They take effect with the next desired state.
     pub(crate) fn set_subnet_traffic(&self, traffic: SubnetTraffic) {
         self.request(Request::SubnetTraffic(traffic));
+    }
+
+    /// Sets the native routes and their filters. They take effect with the next desired state.
+    pub(crate) fn set_native_traffic(&self, traffic: NativeTraffic) {
+        self.request(Request::NativeTraffic(traffic));
     }
 
     /// Sets the isolated pools. They take effect with the next desired state.

@@ -13,7 +13,7 @@ use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
-use super::{guard, migration, node_traffic, subnet_traffic, sysctls};
+use super::{guard, migration, native, node_traffic, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -108,6 +108,8 @@ impl Filters {
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
         }
+        let has_dnat = routing.nodes().is_some() || routing.subnets().is_some();
+        native::firewall::append(&mut script, overlay, routing.native(), has_dnat);
         let outdated = script != self.installed;
         if outdated {
             self.apply(&script)?;
@@ -116,7 +118,7 @@ impl Filters {
         }
         self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay, self.tcp_listener);
+        self.host_firewall.update(overlay, self.tcp_listener, routing.native().is_some_and(|it| it.log_group.is_some()));
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }

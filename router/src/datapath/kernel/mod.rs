@@ -19,6 +19,7 @@ pub(crate) mod iptables_save;
 pub(crate) mod isolation;
 pub(crate) mod legacy_tables;
 mod migration;
+pub(crate) mod native;
 mod nexthop_ids;
 pub(crate) mod node_traffic;
 mod overlap;

@@ -1,5 +1,5 @@
-//! Installs the policy routing rules of [`super::node_traffic`] and [`super::subnet_traffic`], which share a protocol number
-//! and a range of priorities.
+//! Installs the policy routing rules of [`super::node_traffic`], [`super::subnet_traffic`] and [`super::native`], which share
+//! a protocol number and a range of priorities.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use meshwork_sys::netlink::{FlowRule, LOCAL_TABLE, Netlink};
 
 use super::ROUTE_PROTOCOL;
 use super::desired::Overlay;
+use super::native::{self, NativeTraffic};
 use super::node_traffic::{self, NodeTraffic};
 use super::reconcile::Reconciled;
 use super::subnet_traffic::{self, SubnetTraffic};
@@ -32,13 +33,14 @@ impl<T> Staged<T> {
 pub(super) struct PolicyRouting {
     nodes: Staged<NodeTraffic>,
     subnets: Staged<SubnetTraffic>,
+    native: Staged<NativeTraffic>,
     /// Whether a previous process's objects have been deleted, for the features that are now off.
     is_purged: bool,
 }
 
 impl PolicyRouting {
     pub(super) fn new() -> Self {
-        Self { nodes: Staged::OFF, subnets: Staged::OFF, is_purged: false }
+        Self { nodes: Staged::OFF, subnets: Staged::OFF, native: Staged::OFF, is_purged: false }
     }
 
     pub(super) fn stage_nodes(&mut self, traffic: NodeTraffic) {
@@ -49,7 +51,20 @@ impl PolicyRouting {
         self.subnets.next = Some(traffic);
     }
 
+    pub(super) fn stage_native(&mut self, traffic: NativeTraffic) {
+        self.native.next = Some(traffic);
+    }
+
+    pub(super) fn withdraws_native_route(&self) -> bool {
+        self.native().zip(self.native.next.as_ref()).is_some_and(|(now, next)| !now.paths.is_subset(&next.paths))
+    }
+
+    pub(super) fn native(&self) -> Option<&NativeTraffic> {
+        self.native.desired.as_ref()
+    }
+
     pub(super) fn commit(&mut self) {
+        self.native.commit();
         self.nodes.commit();
         self.subnets.commit();
     }
@@ -67,7 +82,7 @@ impl PolicyRouting {
         match self.nodes() {
             Some(traffic) => node_traffic::routing::reconcile(netlink, overlay, traffic, pass)?,
             None if !self.is_purged => node_traffic::routing::purge(netlink)?,
-            None if self.subnets().is_none() => return Ok(()),
+            None if self.subnets().is_none() && self.native().is_none() => return Ok(()),
             None => {}
         }
         match self.subnets() {
@@ -75,16 +90,22 @@ impl PolicyRouting {
             None if !self.is_purged => subnet_traffic::routing::purge(netlink)?,
             None => {}
         }
+        let sources = match self.native() {
+            Some(traffic) => native::routing::reconcile(netlink, overlay, traffic, pass)?,
+            None if !self.is_purged => native::routing::purge(netlink).map(|()| Vec::new())?,
+            None => Vec::new(),
+        };
         // Host addresses come first, because they are more specific than any subnet.
         let for_nodes = node_traffic::routing::PRIORITIES;
-        let first =
-            first_priority(netlink, for_nodes + self.subnets().map_or(0, |_| subnet_traffic::routing::PRIORITIES))?;
+        let before_native = for_nodes + self.subnets().map_or(0, |_| subnet_traffic::routing::PRIORITIES);
+        let first = first_priority(netlink, before_native + self.native().map_or(0, |_| native::routing::PRIORITIES))?;
+        let native = native::routing::rules(overlay, &sources, first + before_native);
         let nodes = self.nodes().map(|traffic| node_traffic::routing::rules(overlay, traffic, first));
         let subnets = self.subnets().map(|traffic| subnet_traffic::routing::rules(overlay, traffic, first + for_nodes));
         let has_ipv6 = has_ipv6();
-        let wanted = nodes.into_iter().chain(subnets).flatten().filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
+        let wanted = nodes.into_iter().chain(subnets).flatten().chain(native).filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
         if replace_rules(netlink, &wanted.collect())? {
-            pass.changed.note("routing rules for", "node addresses or subnets");
+            pass.changed.note("routing rules for", "node addresses, subnets or native routing");
         }
         self.is_purged = true;
         Ok(())
@@ -96,6 +117,7 @@ pub(super) fn purge(netlink: &mut Netlink) -> Result<bool> {
     let had_rules = replace_rules(netlink, &BTreeSet::new())?;
     node_traffic::routing::purge(netlink)?;
     subnet_traffic::routing::purge(netlink)?;
+    native::routing::purge(netlink)?;
     Ok(had_rules)
 }
 

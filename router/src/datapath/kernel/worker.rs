@@ -193,6 +193,7 @@ impl Worker {
                 }
                 Request::NodeTraffic(traffic) => self.policy_routing.stage_nodes(traffic),
                 Request::SubnetTraffic(traffic) => self.policy_routing.stage_subnets(traffic),
+                Request::NativeTraffic(traffic) => self.policy_routing.stage_native(traffic),
                 Request::Isolation(isolation) => self.staged_isolation = Some(isolation),
                 Request::TcpListener(address) => self.filters.set_tcp_listener(address),
                 Request::Changed(_) | Request::ProtectPolicy(_) => {}
@@ -238,7 +239,7 @@ impl Worker {
     /// The peer may already refuse unencrypted traffic, and readiness waits for the node's own addresses.
     fn is_urgent(&self, latest: &Overlay) -> bool {
         self.desired.as_ref().is_none_or(|before| {
-            latest.withdraws_vxlan_path_of(before) || (latest.own4, latest.own6) != (before.own4, before.own6)
+            latest.withdraws_vxlan_path_of(before) || self.policy_routing.withdraws_native_route() || (latest.own4, latest.own6) != (before.own4, before.own6)
         })
     }
 
@@ -349,6 +350,7 @@ impl Worker {
     fn read_counters(&mut self) {
         let counters = firewall_counters(guard::TABLE_NAME).unwrap_or_default();
         self.filters.record_counters(&counters);
+        self.policy_routing.native().inspect(|native| native.read_counters());
         let names = [guard::CLEAR_BLOCKED, guard::WRONG_SOURCE, guard::CLEAR_REFUSED, guard::HIDDEN];
         match names.map(|name| counters.get(name).copied()) {
             [Some(blocked), Some(wrong), Some(refused), Some(hidden)] => {

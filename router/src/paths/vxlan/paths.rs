@@ -28,7 +28,7 @@ const NEW_PATH_PERIOD: Duration = Duration::from_secs(10);
 const BUSY_INTERVAL: Duration = Duration::from_millis(400);
 const BUSY_INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
 /// Exceeds the round-trip time of any usable path.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A path is down after this much silence beyond the probe interval, which allows two retries.
 const DEAD_PATH_TIMEOUT: Duration = Duration::from_millis(650);
 /// Losses among the last 32 probes at about 8% loss in each direction. Encrypted traffic can avoid such a path by
@@ -70,6 +70,14 @@ pub struct PeerLiveness {
     pub alive: bool,
     /// Whether a relay could carry encrypted traffic around a lossy path.
     pub has_detour: bool,
+}
+
+impl PeerLiveness {
+    /// Whether the peer's daemon has been running since a probe was sent at `missed`, so that the path lost it.
+    pub(crate) fn blames_path(&self, missed: Instant, now: Instant) -> bool {
+        let is_known_alive = self.alive && now.saturating_duration_since(missed) >= GOSSIP_DETECTION_TIME;
+        is_known_alive || self.heard.is_some_and(|heard| heard > missed + PROBE_TIMEOUT)
+    }
 }
 
 /// A probe to send.
@@ -249,6 +257,11 @@ impl VxlanPaths {
         path.rtt.map(|rtt| (heard - rtt, rtt))
     }
 
+    /// Whether the path is out of use because it lost too many packets.
+    pub(crate) fn is_lossy(&self, peer: PeerId) -> bool {
+        self.paths.get(&peer).is_some_and(|path| path.is_lossy && !matches!(path.state, State::Up { .. }))
+    }
+
     /// The status of a peer's path; `None` if unencrypted traffic is not allowed.
     #[must_use]
     pub fn standing(&self, peer: PeerId) -> Option<VxlanStatus> {
@@ -403,9 +416,7 @@ impl VxlanPath {
             State::Up { heard, missed: Some(missed), .. }
                 if now.saturating_duration_since(heard) >= self.interval(now) + DEAD_PATH_TIMEOUT =>
             {
-                let PeerLiveness { heard, alive, .. } = witness();
-                let known = alive && now.saturating_duration_since(missed) >= GOSSIP_DETECTION_TIME;
-                let broken = known || heard.is_some_and(|heard| heard > missed + PROBE_TIMEOUT);
+                let broken = witness().blames_path(missed, now);
                 if broken {
                     self.failures += 1;
                     self.validate(self.chosen, now);

@@ -45,13 +45,18 @@ impl ProbeKeys {
     /// Encodes and authenticates a probe, padded with zeros to `length`.
     #[must_use]
     pub fn seal(&self, probe: &Probe, length: usize) -> Vec<u8> {
+        self.seal_bound(probe, &[], length)
+    }
+
+    /// Like [`Self::seal`], but the MAC also covers `context`, which the recipient must know.
+    pub(crate) fn seal_bound(&self, probe: &Probe, context: &[u8], length: usize) -> Vec<u8> {
         let Some((id, key)) = self.0.first() else { return Vec::new() };
         let mut bytes = vec![VERSION, if probe.answer { REPLY } else { REQUEST }];
         bytes.extend(id);
         bytes.extend(probe.from.0);
         bytes.extend(probe.to.0);
         bytes.extend(probe.token.to_be_bytes());
-        let mac = hmac::sign(key, &bytes);
+        let mac = hmac::sign(key, &[bytes.as_slice(), context].concat());
         bytes.extend(mac.as_ref().iter().take(MAC_LEN));
         bytes.resize(bytes.len().max(length), 0);
         bytes
@@ -60,11 +65,16 @@ impl ProbeKeys {
     /// Decodes a probe if its MAC is valid.
     #[must_use]
     pub fn open(&self, bytes: &[u8]) -> Option<Probe> {
+        self.open_bound(bytes, &[])
+    }
+
+    /// The counterpart of [`Self::seal_bound`].
+    pub(crate) fn open_bound(&self, bytes: &[u8], context: &[u8]) -> Option<Probe> {
         let (signed, rest) = bytes.split_at_checked(SIGNED_LEN)?;
         let (&[VERSION, kind, ref fields @ ..], given) = (signed, rest.get(..MAC_LEN)?) else { return None };
         let (id, fields) = fields.split_first_chunk::<4>()?;
         let (_, key) = self.0.iter().find(|(known, _)| known == id)?;
-        let expected = hmac::sign(key, signed);
+        let expected = hmac::sign(key, &[signed, context].concat());
         constant_time::verify_slices_are_equal(given, expected.as_ref().get(..MAC_LEN)?).ok()?;
         let (from, fields) = fields.split_first_chunk::<16>()?;
         let (to, token) = fields.split_first_chunk::<16>()?;

@@ -14,6 +14,7 @@ mod keys;
 mod links;
 mod manifests;
 mod names;
+mod native;
 mod records;
 mod ring;
 mod rows;
@@ -53,6 +54,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "gossip", run: gossip::receive, seeds: gossip::seeds, bound: bound(2048, FRAME, 70_000, 20) },
     Target { name: "firewall", run: firewall::run, seeds: firewall::seeds, bound: bound(64, JSON, 4000, 4) },
     Target { name: "floating", run: floating::run, seeds: floating::seeds, bound: bound(64, JSON, 4000, 1) },
+    Target { name: "native", run: native::run, seeds: native::seeds, bound: bound(64, JSON, 4000, 1) },
     Target { name: "keys", run: keys::run, seeds: keys::seeds, bound: bound(16, 16, 200, 1) },
     Target { name: "credentials", run: credentials::run, seeds: credentials::seeds, bound: bound(256, FRAME, 4200, 4) },
     Target {

@@ -249,6 +249,9 @@ enum Command {
         /// Compare the TCP fallback with a UDP relay instead.
         #[arg(long, conflicts_with_all = ["results", "only"])]
         tcp_fallback: bool,
+        /// Compare native routing with plain routing on hosts without Meshwork instead.
+        #[arg(long, conflicts_with_all = ["results", "only", "tcp_fallback"])]
+        native: bool,
     },
     /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
     BenchLoad(bench::load::Options),
@@ -365,6 +368,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         }
         Command::Join { hosts, joining } => Ok(exit_code(scale::join::run(hosts, joining)?)),
         Command::Bench { tcp_fallback: true, rounds, name, .. } => done(bench::fallback::run(&name, rounds.into())),
+        Command::Bench { native: true, rounds, name, .. } => done(bench::native::run(&name, rounds.into())),
         Command::Bench { results, cache, only, rounds, name, .. } => {
             let all = bench::Workload::value_variants().iter();
             let parts: Vec<_> = all.copied().filter(|part| only.is_empty() || only.contains(part)).collect();

@@ -2,6 +2,7 @@
 
 pub(crate) mod capture;
 pub(crate) mod iperf;
+pub mod native;
 pub mod pcap;
 pub(crate) mod ping;
 pub mod sequenced;

@@ -16,6 +16,7 @@ mod host_network;
 mod migration;
 mod missing_offloads;
 mod multicast;
+mod native;
 mod node_traffic;
 mod paths;
 mod repairs;

@@ -137,8 +137,10 @@ impl HostFirewall {
         Ok(Self { enabled, sent: None, wake, thread: Some((sender, thread)) })
     }
 
-    pub(super) fn update(&mut self, overlay: &Overlay, tcp_listener: Option<SocketAddr>) {
-        let all = || rules::required(overlay).into_iter().chain(tcp_listener.map(Accept::tcp_listener)).collect();
+    pub(super) fn update(&mut self, overlay: &Overlay, tcp_listener: Option<SocketAddr>, is_native: bool) {
+        let probes = overlay.ranges().filter(|_| is_native).map(Accept::native_probes);
+        let optional = tcp_listener.map(Accept::tcp_listener).into_iter().chain(probes);
+        let all = || rules::required(overlay).into_iter().chain(optional).collect();
         let rules = if self.enabled { all() } else { Vec::new() };
         if let Some((sender, _)) = self.thread.as_ref().filter(|_| self.sent.as_ref() != Some(&rules)) {
             // The receiver is gone once a disabled thread has cleaned up.

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 
 use crate::datapath::kernel::POD_LINK_PREFIX;
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::native::PROBE_PORT;
 
 /// Name prefixes of our interfaces: pod links, and the TUN and VXLAN devices.
 pub(super) const INTERFACE_PREFIXES: [&str; 2] = [POD_LINK_PREFIX, TUNNEL_PREFIX];
@@ -30,7 +31,7 @@ pub(super) enum Interfaces {
     Any,
 }
 
-/// One accept rule. All but the TCP listener's are limited to our interfaces.
+/// One accept rule. All but those for the TCP listener and native routing probes are limited to our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accept {
     pub(super) hook: &'static str,
@@ -53,6 +54,11 @@ impl Accept {
             specific => Some(specific.into()),
         };
         Self { destination, port: Some(("tcp", address.port())), ..Self::all(INPUT, Interfaces::Any) }
+    }
+
+    /// Outgoing probes. Incoming ones are forwarded like pod traffic.
+    pub(super) fn native_probes(range: IpNet) -> Self {
+        Self { destination: Some(range), port: Some(("udp", PROBE_PORT)), ..Self::all(OUTPUT, Interfaces::Any) }
     }
 
     fn input(prefix: &'static str, destination: IpNet) -> Self {

@@ -18,7 +18,7 @@ use meshwork_wire::host::HostRecord;
 use crate::config::ExemptPort;
 
 /// Packet mark bit: a pod's packet to a node, in a connection that did not arrive through the overlay.
-const UNDERLAY_MARK: u32 = 0x20;
+pub(super) const UNDERLAY_MARK: u32 = 0x20;
 
 /// The IP protocol number of VRRP. It is exempt, because a stopped daemon would otherwise duplicate a floating address.
 const VRRP: u8 = 112;

@@ -12,6 +12,7 @@ pub mod fallback;
 mod flood;
 pub mod load;
 mod measure;
+pub mod native;
 mod plot;
 mod report;
 mod results;

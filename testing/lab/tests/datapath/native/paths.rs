@@ -1,0 +1,139 @@
+//! The choice between native routing, VXLAN and the tunnel, on an underlay with routers.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use meshwork_api::model::{EncryptionTestResult, NativeSummary, PathsReport, StatusReport};
+use meshwork_lab::{native, took, took_within};
+
+use super::{NATIVE, Pair, Seen, TUNNEL, VXLAN, answers, attach, builder, filter, path, seen, sh, wait_for_reason};
+use crate::support::{wait_until, wait_until_healthy};
+
+const TARGET: Duration = Duration::from_secs(2);
+
+#[test]
+fn pods_are_routed_natively_once_the_underlay_delivers_their_addresses() {
+    let lab = builder("nativeup", 2).without_daemons().unwrap();
+    for host in lab.hosts() {
+        sh(
+            host.namespace(),
+            "sysctl -qw net.ipv4.conf.eth0.rp_filter=1; for tool in iptables-nft ip6tables-nft; do $tool -P FORWARD DROP; \
+             $tool -t nat -A POSTROUTING -o eth0 -j MASQUERADE; done",
+        );
+    }
+    let pair = Pair::start(lab);
+    let [(h1, client), (_, server)] = pair.ends();
+    wait_for_reason(h1, "h2", "source/destination check");
+    pair.wait_for(VXLAN);
+    assert_eq!(pair.seen(), Seen::Vxlan);
+    wait_until_healthy(h1);
+
+    pair.announce();
+    pair.wait_for(NATIVE);
+    assert_eq!(pair.seen(), Seen::Native);
+    client.exec(["ping", "-c1", "-Mdo", "-s1372", &server.ipv4().unwrap().to_string()]).unwrap();
+    assert_eq!(seen(&pair.lab, h1.namespace(), server.addresses()), Seen::Vxlan, "a node's own address");
+
+    assert!(path(h1, "h2").is_native() && !path(h1, "h2").encrypted);
+    for (command, expected) in [
+        ("paths", "native 198.18.0.10"),
+        ("status", "1 of 1 eligible peers"),
+        ("ping h2 --count 1", "native 198.18.0.10"),
+        (&format!("trace {} {}", client.ipv4().unwrap(), server.ipv4().unwrap()), "by native routing, unencrypted"),
+    ] {
+        let output = h1.meshctl(&Vec::from_iter(command.split(' '))).unwrap();
+        assert!(output.contains(expected), "{command}: {output}");
+    }
+    wait_until("the metrics", || {
+        let metrics = h1.exec(["curl", "-s", "http://127.0.0.1:6782/metrics"]).unwrap();
+        metrics.contains("meshwork_native_peers{state=\"routed\"} 1\n")
+            && metrics.lines().any(|line| line.starts_with("meshwork_native_bytes_total") && !line.ends_with(" 0"))
+    });
+    let report: StatusReport = h1.get("/v1/status").unwrap();
+    assert_eq!(report.native_routing, Some(NativeSummary { eligible: 1, routed: 1 }));
+    assert!(report.status.healthy, "{:?}", report.status.reasons);
+    assert_eq!(report.status.wire.map(|test| test.seen), Some(EncryptionTestResult::Clear));
+}
+
+#[test]
+fn a_source_or_destination_check_leads_to_vxlan_and_then_to_the_tunnel() {
+    let pair = Pair::routed(builder("nativecheck", 2));
+    let (lab, h1) = (&pair.lab, pair.lab.host(1));
+    let check = |interface: &str, field: &str| {
+        [format!("ip {field} 10.32.0.0/12"), format!("ip6 {field} fd4d:6573:6877::/48")]
+            .map(|addresses| format!("{interface} {addresses} drop"))
+            .to_vec()
+    };
+    let without_vxlan = [check("oifname h2", "daddr"), vec!["udp dport 6784 drop".to_owned()]].concat();
+    for (rules, interface, expected) in
+        [(check("iifname h2", "saddr"), VXLAN, Seen::Vxlan), (without_vxlan, TUNNEL, Seen::Encrypted)]
+    {
+        let broken = Instant::now();
+        filter(lab, &rules);
+        pair.wait_for(interface);
+        took_within(&format!("failover from native routing to {interface}"), broken.elapsed(), TARGET);
+        assert_eq!(pair.seen(), expected);
+        wait_for_reason(h1, "h2", "no native routing: probes to ");
+        wait_until_healthy(h1);
+
+        let repaired = Instant::now();
+        // Native routing does not depend on VXLAN.
+        filter(lab, &rules[2..]);
+        pair.wait_for(NATIVE);
+        took("return to native routing", repaired.elapsed());
+        assert_eq!(pair.seen(), Seen::Native);
+    }
+    assert!(h1.get::<PathsReport>("/v1/paths").unwrap().native.unwrap().failovers >= 4);
+}
+
+#[test]
+fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
+    let lab = builder("nativepart", 2).without_daemons().unwrap();
+    sh(lab.host(2).namespace(), "ip -6 address flush dev eth0 scope global");
+    let pair = Pair::start(lab);
+    let (lab, [(h1, client), (h2, server)]) = (&pair.lab, pair.ends());
+    let (from, to) = (client.ipv4().unwrap(), server.ipv4().unwrap());
+    let wait_for = |to: IpAddr, prefix: &str| {
+        wait_until(&format!("{to} through {prefix}"), || {
+            let used = [native::interface(h1, from, to), native::interface(h2, to, from)];
+            used.iter().all(|name| name.as_ref().is_ok_and(|name| name.starts_with(prefix)))
+        });
+    };
+    pair.announce();
+    wait_for(to, NATIVE);
+    assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
+    assert_eq!(seen(lab, client.namespace(), &[server.ipv6().unwrap()]), Seen::Vxlan);
+    wait_for_reason(h1, "h2", "no permitted IPv6 route");
+
+    // The fabric still routes this address to h1, with the rest of that node's block.
+    let (_fixed, addresses) = attach(h2, "fixed", &["--ip", "10.32.0.77"]);
+    let fixed = addresses[0];
+    wait_for_reason(h1, "h2", "probes to 10.32.0.77/32 get no reply");
+    wait_for_reason(h2, "h1", "probes from 10.32.0.77/32 get no reply");
+    wait_for(fixed, VXLAN);
+    assert!(answers(client.namespace(), fixed));
+    assert_eq!(seen(lab, client.namespace(), &[fixed]), Seen::Vxlan);
+    assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
+
+    sh(lab.fabric().namespace(), &format!("ip route add {fixed} via {}", h2.underlay()[0]));
+    wait_for(fixed, NATIVE);
+    assert_eq!(seen(lab, client.namespace(), &[fixed]), Seen::Native);
+}
+
+#[test]
+#[ignore = "takes minutes: make test-long"]
+fn a_low_mtu_or_a_host_firewall_that_would_drop_pod_traffic_leads_to_vxlan() {
+    let pair = Pair::routed(builder("nativemtu", 2));
+    let (fabric, h2) = (pair.lab.fabric().namespace(), pair.lab.host(2).namespace());
+    let firewall = "nft 'add table inet host; add chain inet host f { type filter hook forward priority 0; }; \
+                    add rule inet host f iifname eth0 ct state != established drop'";
+    for (namespace, fault, repair) in
+        [(fabric, "ip link set h2 mtu 1390", "ip link set h2 mtu 1500"), (h2, firewall, "nft delete table inet host")]
+    {
+        sh(namespace, fault);
+        pair.wait_for(VXLAN);
+        assert_eq!(pair.seen(), Seen::Vxlan);
+        sh(namespace, repair);
+        pair.wait_for(NATIVE);
+    }
+}
