@@ -11,11 +11,11 @@ use meshwork_api::connectivity::{
 };
 use meshwork_api::model::Resolver;
 
-use crate::paths::Permitted;
 use super::capture::Capture;
 use super::link::Link;
 use super::round::{Exchange, Request, Round, udp_overhead};
 use super::{Participant, SERVICE_PORT};
+use crate::paths::Permitted;
 
 /// Attempts are counted instead of seconds, so a stall of the process costs one attempt. A round takes up to 5 s.
 const ATTEMPTS: u32 = 20;

@@ -70,7 +70,11 @@ impl SelfTest {
         let (peer, is_vxlan) = (path.nickname.clone(), path.kind == PathKind::Vxlan);
         // Only packets from pod addresses can take a native route.
         let [pod, routed] = native.test_addresses(path.peer);
-        let test = TestPacket { from: pod.or(first_v4(own))?, to: routed.or(to)?, endpoint: path.endpoint.filter(|_| !is_vxlan) };
+        let test = TestPacket {
+            from: pod.or(first_v4(own))?,
+            to: routed.or(to)?,
+            endpoint: path.endpoint.filter(|_| !is_vxlan),
+        };
         if std::mem::replace(&mut self.is_running, true) {
             return None;
         }

@@ -118,7 +118,11 @@ impl Filters {
         }
         self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay, self.tcp_listener, routing.native().is_some_and(|it| it.log_group.is_some()));
+        self.host_firewall.update(
+            overlay,
+            self.tcp_listener,
+            routing.native().is_some_and(|it| it.log_group.is_some()),
+        );
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }

@@ -103,7 +103,12 @@ impl PolicyRouting {
         let nodes = self.nodes().map(|traffic| node_traffic::routing::rules(overlay, traffic, first));
         let subnets = self.subnets().map(|traffic| subnet_traffic::routing::rules(overlay, traffic, first + for_nodes));
         let has_ipv6 = has_ipv6();
-        let wanted = nodes.into_iter().chain(subnets).flatten().chain(native).filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
+        let wanted = nodes
+            .into_iter()
+            .chain(subnets)
+            .flatten()
+            .chain(native)
+            .filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
         if replace_rules(netlink, &wanted.collect())? {
             pass.changed.note("routing rules for", "node addresses, subnets or native routing");
         }

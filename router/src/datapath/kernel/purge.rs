@@ -13,7 +13,10 @@ use super::{GATEWAY4, guard, host_firewall, host_prefix, is_ours, policy_routing
 /// The kernel rejected a change. Calling again continues the removal.
 pub fn purge(netlink: &mut Netlink) -> Result<Vec<String>> {
     let mut removed = rules::purge(netlink)?;
-    removed.extend(policy_routing::purge(netlink)?.then(|| "routing rules for node addresses, subnets and native routing".to_owned()));
+    removed.extend(
+        policy_routing::purge(netlink)?
+            .then(|| "routing rules for node addresses, subnets and native routing".to_owned()),
+    );
     let present = reconcile::present(netlink)?;
     for route in &present.routes {
         netlink.delete_route(route)?;

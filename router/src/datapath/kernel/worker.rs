@@ -239,7 +239,9 @@ impl Worker {
     /// The peer may already refuse unencrypted traffic, and readiness waits for the node's own addresses.
     fn is_urgent(&self, latest: &Overlay) -> bool {
         self.desired.as_ref().is_none_or(|before| {
-            latest.withdraws_vxlan_path_of(before) || self.policy_routing.withdraws_native_route() || (latest.own4, latest.own6) != (before.own4, before.own6)
+            latest.withdraws_vxlan_path_of(before)
+                || self.policy_routing.withdraws_native_route()
+                || (latest.own4, latest.own6) != (before.own4, before.own6)
         })
     }
 

@@ -160,7 +160,8 @@ impl NativeRouting {
 
     /// Returns whether the host's routes to peers or its MAC addresses have changed.
     pub(crate) fn reread_underlay(&mut self, config: &Config, netlink: &mut Netlink) -> bool {
-        let failed = |error: &meshwork_sys::Error| tracing::warn!(%error, "failed to read the next hops for native routing");
+        let failed =
+            |error: &meshwork_sys::Error| tracing::warn!(%error, "failed to read the next hops for native routing");
         self.is_enabled() && self.underlay.reread(netlink, config.vxlan_port).inspect_err(failed).unwrap_or_default()
     }
 
@@ -346,16 +347,15 @@ impl NativeRouting {
         let peers = self.peers.iter().map(|(id, peer)| {
             let mut terms = peer.terms.clone();
             terms.admission.links.sort_by_key(|link| !peer.paths.iter().any(|path| path.link() == Some(link)));
-            let sides = peer.paths.iter().flat_map(|path| [Side::Local, Side::Remote].map(|side| path.blocks(side, true)));
+            let sides =
+                peer.paths.iter().flat_map(|path| [Side::Local, Side::Remote].map(|side| path.blocks(side, true)));
             (*id, terms, sides.flatten().map(|block| block.prefix).collect())
         });
-        let (saved, written) = match Saved { own_blocks: self.own_blocks.clone(), peers: peers.collect() } {
-            _ if !self.is_enabled() => (Saved::default(), runtime_files::remove(&self.file)),
-            saved if saved == self.saved => return,
-            saved => {
-                let written = runtime_files::replace(&self.file, &saved);
-                (saved, written)
-            }
+        let saved = Saved { own_blocks: self.own_blocks.clone(), peers: peers.collect() };
+        let written = match self.log {
+            None => runtime_files::remove(&self.file),
+            Some(_) if saved == self.saved => return,
+            Some(_) => runtime_files::replace(&self.file, &saved),
         };
         self.saved = saved;
         if let Err(error) = written {
@@ -368,7 +368,8 @@ impl NativeRouting {
 impl Peer {
     fn desired(&self, id: PeerId) -> impl Iterator<Item = NativePath> {
         self.paths.iter().filter(|path| path.is_up()).filter_map(move |path| {
-            let is_routed = |address: &IpAddr| path.blocks(Side::Remote, true).any(|block| block.prefix.contains(address));
+            let is_routed =
+                |address: &IpAddr| path.blocks(Side::Remote, true).any(|block| block.prefix.contains(address));
             Some(NativePath {
                 peer: id,
                 link: path.link()?.clone(),

@@ -104,7 +104,13 @@ pub(super) struct Path {
 impl Path {
     /// Sets the candidate links and the blocks. A block keeps the state of the one that contained it. A new block starts up if it
     /// lies in `inherited`.
-    pub(super) fn configure(&mut self, now: Instant, mut links: Vec<Link>, blocks: Vec<(Side, Block)>, inherited: &[IpNet]) {
+    pub(super) fn configure(
+        &mut self,
+        now: Instant,
+        mut links: Vec<Link>,
+        blocks: Vec<(Side, Block)>,
+        inherited: &[IpNet],
+    ) {
         let next_hop = |link: &Link| (link.remote, link.interface, link.gateway);
         match links.iter().position(|link| Some(next_hop(link)) == self.link().map(next_hop)) {
             Some(in_use) => links.rotate_left(in_use),
@@ -202,7 +208,8 @@ impl Path {
                 tick.is_suspect |= check.up_since.is_some();
             }
         }
-        if has_paused && !self.links.is_empty() && self.checks.iter().all(|it| it.up_since.is_none() && it.replies == 0) {
+        if has_paused && !self.links.is_empty() && self.checks.iter().all(|it| it.up_since.is_none() && it.replies == 0)
+        {
             self.links.rotate_left(1);
         }
         for index in 0..self.checks.len() {

@@ -81,7 +81,8 @@ mod tests {
         let keys = ProbeKeys::new(&secrets(1));
         for (source, destination, source_offset) in [("10.32.0.1", "10.40.0.9", 15), ("fd00::1", "fd00::1:9", 23)] {
             let probe = Probe { answer: false, from: PeerId([1; 16]), to: PeerId([2; 16]), token: 7 };
-            let sent = NativeProbe { probe, source: source.parse().unwrap(), destination: destination.parse().unwrap() };
+            let sent =
+                NativeProbe { probe, source: source.parse().unwrap(), destination: destination.parse().unwrap() };
             let mut packet = sent.encode(&keys, 1400).unwrap();
             assert_eq!(packet.len(), 1400);
             assert!(sent.source.is_ipv6() || packet[6] & 0x40 != 0, "fragmentation would hide a lower MTU");

@@ -16,7 +16,9 @@ const MAX_NAMED: usize = 4;
 impl NativeRouting {
     pub(crate) fn fault(&self) -> Option<String> {
         self.failure.as_ref().map(|error| {
-            format!("native routing cannot receive probes: {error}; load the kernel module nfnetlink_log and restart meshd")
+            format!(
+                "native routing cannot receive probes: {error}; load the kernel module nfnetlink_log and restart meshd"
+            )
         })
     }
 
@@ -56,8 +58,10 @@ impl NativeRouting {
         let installed = self.feedback.lock();
         let peers = self.peers.iter().map(|(id, peer)| {
             let remotes = installed.remotes.get(id).map_or(&[][..], Vec::as_slice);
-            let in_use = peer.paths.iter().filter(|path| path.link().is_some_and(|link| remotes.contains(&link.remote)));
-            let routed = Vec::from_iter(in_use.flat_map(|path| path.blocks(Side::Remote, true)).map(|block| block.prefix));
+            let in_use =
+                peer.paths.iter().filter(|path| path.link().is_some_and(|link| remotes.contains(&link.remote)));
+            let routed =
+                Vec::from_iter(in_use.flat_map(|path| path.blocks(Side::Remote, true)).map(|block| block.prefix));
             let encapsulated = peer.terms.blocks.iter().copied().filter(|prefix| !routed.contains(prefix)).collect();
             NativePeer { peer: *id, routed, encapsulated }
         });
@@ -76,7 +80,8 @@ impl NativeRouting {
             match (self.peers.get(&path.peer), remote) {
                 (peer, Some(remote)) => *path = self.native_path(peer, remote, path.clone()),
                 (Some(peer), None) => {
-                    let cause = vxlan.needs_tunnel(path.peer).map_or_else(|| peer.obstacles().join("; "), str::to_owned);
+                    let cause =
+                        vxlan.needs_tunnel(path.peer).map_or_else(|| peer.obstacles().join("; "), str::to_owned);
                     let cause = if cause.is_empty() { "the kernel has not installed the routes" } else { &cause };
                     path.reason += &format!("; no native routing: {cause}");
                 }
@@ -122,7 +127,8 @@ impl Peer {
                 obstacles.push(format!("the nodes have no permitted {family} route to each other in the underlay"));
             }
             // Without a working pair, the local blocks are down only for lack of a partner.
-            let local = path.blocks(Side::Local, false).filter(|_| path.is_up()).map(|it| format!("from {}", it.prefix));
+            let local =
+                path.blocks(Side::Local, false).filter(|_| path.is_up()).map(|it| format!("from {}", it.prefix));
             let down = path.blocks(Side::Remote, false).map(|block| format!("to {}", block.prefix)).chain(local);
             if path.is_failing() { &mut unanswered } else { &mut validating }.extend(down);
         }
@@ -133,7 +139,8 @@ impl Peer {
                 list(&unanswered)
             ));
         }
-        obstacles.extend((!validating.is_empty()).then(|| format!("the route {} is being validated", list(&validating))));
+        obstacles
+            .extend((!validating.is_empty()).then(|| format!("the route {} is being validated", list(&validating))));
         obstacles
     }
 }

@@ -36,7 +36,9 @@ impl Underlay {
     pub(super) fn track(&mut self, netlink: &mut Netlink, port: u16, remotes: impl Iterator<Item = IpAddr>) {
         let mut known = std::mem::take(&mut self.hops);
         for remote in remotes {
-            self.hops.entry(remote).or_insert_with(|| known.remove(&remote).unwrap_or_else(|| look_up(netlink, remote, port)));
+            self.hops
+                .entry(remote)
+                .or_insert_with(|| known.remove(&remote).unwrap_or_else(|| look_up(netlink, remote, port)));
         }
     }
 
