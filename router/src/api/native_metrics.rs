@@ -1,4 +1,4 @@
-//! Metrics of native routing. They exist only while it is on.
+//! Metrics of native routing.
 
 use meshwork_api::model::PathsReport;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 pub(super) fn register(registry: &mut Registry, paths: &PathsReport) {
-    let Some(native) = &paths.native else { return };
+    let native = paths.native.clone().unwrap_or_default();
     let [peers, prefixes] = [(); 2].map(|()| Family::<[(&str, &str); 1], Gauge>::default());
     let (routed, encapsulated) = ([("state", "routed")], [("state", "encapsulated")]);
     for state in [&routed, &encapsulated] {

@@ -15,7 +15,7 @@ pub struct NativeSummary {
 }
 
 /// Native routing in `GET /v1/paths`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NativeRouting {
     /// The peers with which the settings of both nodes allow native routing.

@@ -65,6 +65,10 @@ impl PolicyRouting {
 
     pub(super) fn commit(&mut self) {
         self.native.commit();
+        // The last state after native routing has been turned off.
+        if self.native.desired.take_if(|traffic| traffic.log_group.is_none() && !traffic.has_peers()).is_some() {
+            self.is_purged = false;
+        }
         self.nodes.commit();
         self.subnets.commit();
     }

@@ -19,6 +19,7 @@ mod terms;
 mod underlay;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -63,6 +64,10 @@ struct Peer {
     paths: [Path; 2],
     /// Whether `terms` come from the previous process.
     is_inherited: bool,
+    /// Whether the guard blocks native packets to the peer. It follows the removal of the routes, so that none is lost.
+    is_blocked: bool,
+    /// Why the latest probe of each path could not be sent.
+    send_errors: [Option<io::Error>; 2],
 }
 
 /// What the next process needs in order to keep the routes until it knows the peers again.
@@ -138,7 +143,7 @@ impl NativeRouting {
         let adopts = native.is_enabled() && routing::is_in_use(netlink).unwrap_or_default();
         for (id, terms, validated) in saved.peers.iter().cloned() {
             if adopts && terms.admission.links.iter().all(|link| allows_unencrypted(config, link.remote)) {
-                native.peers.insert(id, Peer { terms, paths: Default::default(), is_inherited: true });
+                native.peers.insert(id, Peer { is_inherited: true, ..Peer::new(terms) });
                 native.inherited_blocks.insert(id, validated);
                 native.inherited_until = Some(now + INHERITED_TIMEOUT);
             } else {
@@ -189,8 +194,7 @@ impl NativeRouting {
                 self.draining.insert(id, (peer.terms.admission, now + GRACE_PERIOD));
             }
         }
-        let new = |terms| Peer { terms, paths: Default::default(), is_inherited: false };
-        self.peers.extend(eligible.into_iter().map(|(id, terms)| (id, new(terms))));
+        self.peers.extend(eligible.into_iter().map(|(id, terms)| (id, Peer::new(terms))));
 
         let holes = inputs.holes(self.me, &Ranges { v4: config.range4, v6: config.range6 });
         let own: Vec<Block> = self.own_blocks.iter().filter_map(|prefix| Block::new(*prefix, &holes)).collect();
@@ -268,7 +272,9 @@ impl NativeRouting {
             let has_vxlan = || vxlan.status(id).is_some_and(|status| status.proven);
             let liveness = || PeerLiveness { heard: heard(id), alive: mesh.is_alive(id), has_detour: false };
             let may_leave = |missed| has_vxlan() || liveness().blames_path(missed, now);
-            for path in &mut peer.paths {
+            let is_blocked = vxlan.needs_tunnel(id).is_some() && !self.feedback.lock().remotes.contains_key(&id);
+            outcome.has_changed |= std::mem::replace(&mut peer.is_blocked, is_blocked) != is_blocked;
+            for (path, send_error) in peer.paths.iter_mut().zip(&mut peer.send_errors) {
                 let tick = path.handle_timeout(now, crate::random::number, may_leave);
                 self.failovers += tick.failures;
                 outcome.has_changed |= tick.failures > 0;
@@ -276,7 +282,7 @@ impl NativeRouting {
                 for Request { token, source, destination, .. } in tick.requests {
                     let probe = Probe { answer: false, from: self.me, to: id, token };
                     let packet = NativeProbe { probe, source, destination }.encode(&self.keys, peer.terms.mtu);
-                    path.link().zip(packet).inspect(|(link, packet)| socket::send(link, packet));
+                    *send_error = path.link().zip(packet).and_then(|(link, packet)| socket::send(link, &packet).err());
                 }
             }
         }
@@ -310,7 +316,8 @@ impl NativeRouting {
                 let probe = Probe { answer: true, from: self.me, to: probe.from, token: probe.token };
                 let reply = NativeProbe { probe, source: destination, destination: source }.encode(&self.keys, 0);
                 let link = interface.parse().ok().and_then(|interface| path.reply_link(interface));
-                link.zip(reply).inspect(|(link, reply)| socket::send(link, reply));
+                // This node's own probes report a failure to send.
+                let _ = link.zip(reply).map(|(link, reply)| socket::send(link, &reply));
             }
         }
         has_changed
@@ -330,16 +337,24 @@ impl NativeRouting {
         if !self.is_enabled() && !self.has_objects {
             return;
         }
-        let current = self.peers.values().map(|peer| &peer.terms.admission);
-        let admissions = Vec::from_iter(current.chain(self.draining.values().map(|(admission, _)| admission)).cloned());
-        self.has_objects = !admissions.is_empty();
+        let admissions = |is_blocked: bool| {
+            let peers = self.peers.iter();
+            let peers =
+                peers.filter(move |(id, peer)| (peer.is_blocked && vxlan.needs_tunnel(**id).is_some()) == is_blocked);
+            peers.map(|(_, peer)| peer.terms.admission.clone())
+        };
         let permitted = self.peers.iter().filter(|(id, _)| vxlan.needs_tunnel(**id).is_none());
-        apply(NativeTraffic {
-            admissions,
+        let traffic = NativeTraffic {
+            admissions: admissions(false)
+                .chain(self.draining.values().map(|(admission, _)| admission.clone()))
+                .collect(),
+            inbound_only: admissions(true).collect(),
             paths: permitted.flat_map(|(id, peer)| peer.desired(*id)).collect(),
             log_group: self.log.as_ref().map(|log| log.group),
             feedback: self.feedback.clone(),
-        });
+        };
+        self.has_objects = traffic.has_peers();
+        apply(traffic);
         self.save();
     }
 
@@ -366,6 +381,10 @@ impl NativeRouting {
 }
 
 impl Peer {
+    fn new(terms: Terms) -> Self {
+        Self { terms, paths: Default::default(), is_inherited: false, is_blocked: false, send_errors: [None, None] }
+    }
+
     fn desired(&self, id: PeerId) -> impl Iterator<Item = NativePath> {
         self.paths.iter().filter(|path| path.is_up()).filter_map(move |path| {
             let is_routed =

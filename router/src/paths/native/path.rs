@@ -5,7 +5,7 @@
 //! blocks in both directions. A loss counts only against the block under test, whose next probe has another partner.
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -17,9 +17,12 @@ use crate::paths::vxlan::paths::PROBE_TIMEOUT;
 /// With [`MAX_MISSES`] timeouts, this detects a failure within 1.5 s.
 const INTERVAL: Duration = Duration::from_millis(750);
 const MAX_MISSES: u32 = 3;
+/// Losses after which a block that has no better path is probed less often.
+const SILENT_AFTER: u32 = 12;
 const VALIDATION_INTERVAL: Duration = Duration::from_millis(100);
-/// Consecutive replies that validate a block: two for each of its ends. Each failure doubles this, which damps flapping.
-const REQUIRED_REPLIES: u32 = 4;
+/// Consecutive replies that validate a block: from its last address and from each quarter. Each failure doubles this, which damps
+/// flapping.
+const REQUIRED_REPLIES: u32 = 5;
 const MAX_DOUBLINGS: u32 = 4;
 /// Uptime after which a block's failures are forgotten.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
@@ -35,15 +38,28 @@ pub(super) struct Block {
     pub(super) prefix: IpNet,
     /// What remains of it without the addresses that are delivered elsewhere, in ascending order.
     pub(super) parts: Vec<IpNet>,
-    /// Its first and last address, which probes use in turn.
-    pub(super) ends: [IpAddr; 2],
+    pub(super) last: IpAddr,
 }
 
 impl Block {
     /// `None` if nothing remains.
     pub(super) fn new(prefix: IpNet, holes: &[IpNet]) -> Option<Self> {
         let parts = subtract(prefix, holes);
-        Some(Self { prefix, ends: [parts.first()?.network(), parts.last()?.broadcast()], parts })
+        Some(Self { prefix, last: parts.last()?.broadcast(), parts })
+    }
+
+    /// The address for a probe: the last, the first, and then ever finer bisections. A part of the block that the underlay does not
+    /// deliver is thus found the sooner, the larger it is.
+    fn address(&self, step: u32) -> IpAddr {
+        let Some(position) = step.checked_sub(1).map(u32::reverse_bits) else { return self.last };
+        let host_bits = u32::from(self.prefix.max_prefix_len() - self.prefix.prefix_len());
+        let offset = position.checked_shr(u32::BITS.saturating_sub(host_bits)).unwrap_or_default();
+        let address = match self.prefix.network() {
+            IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() | offset).into(),
+            IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits() | u128::from(offset)).into(),
+        };
+        let rest = self.parts.iter().find(|part| part.broadcast() >= address);
+        rest.map_or(self.last, |part| part.network().max(address))
     }
 }
 
@@ -67,8 +83,9 @@ struct Check {
     /// Consecutive replies.
     replies: u32,
     failures: u32,
-    /// Indices of the end to probe next, and of the partner among the usable ones.
-    end: usize,
+    /// Selects the address to probe. Only a reply advances it, so a block stays down while one of its addresses fails.
+    step: u32,
+    /// The index of the partner among the usable ones.
     partner: usize,
 }
 
@@ -132,7 +149,7 @@ impl Path {
                     first_miss: None,
                     replies: 0,
                     failures: 0,
-                    end: 0,
+                    step: 0,
                     partner: index,
                 },
             });
@@ -171,6 +188,11 @@ impl Path {
         self.checks.iter().any(|check| check.up_since.is_none() && check.misses >= MAX_MISSES)
     }
 
+    /// Whether a block is up only for lack of a better path.
+    pub(super) fn is_silent(&self) -> bool {
+        self.checks.iter().any(|check| check.up_since.is_some() && check.misses >= MAX_MISSES)
+    }
+
     pub(super) fn sample(&self) -> Option<(Instant, Duration)> {
         self.sample
     }
@@ -206,6 +228,9 @@ impl Path {
                 tick.failures += 1;
             } else {
                 tick.is_suspect |= check.up_since.is_some();
+                if check.up_since.is_some() && check.misses >= SILENT_AFTER {
+                    check.due = now + MIN_BACKOFF;
+                }
             }
         }
         if has_paused && !self.links.is_empty() && self.checks.iter().all(|it| it.up_since.is_none() && it.replies == 0)
@@ -255,12 +280,12 @@ impl Path {
 
 impl Check {
     fn address(&self) -> IpAddr {
-        self.block.ends[self.end]
+        self.block.address(self.step)
     }
 
     /// Returns whether the block came up.
     fn confirm(&mut self, now: Instant, sent: Instant) -> bool {
-        (self.awaited, self.misses, self.first_miss, self.end) = (None, 0, None, 1 - self.end);
+        (self.awaited, self.misses, self.first_miss, self.step) = (None, 0, None, self.step.wrapping_add(1));
         self.replies = self.replies.saturating_add(1);
         let comes_up = self.up_since.is_none() && self.replies >= REQUIRED_REPLIES << self.failures.min(MAX_DOUBLINGS);
         self.up_since = self.up_since.or(comes_up.then_some(now));

@@ -93,10 +93,10 @@ fn a_block_fails_alone_within_the_target_and_returns() {
 
 #[test]
 fn a_block_that_is_routed_only_in_part_stays_down() {
-    for half in ["10.40.0.0/25", "10.40.0.128/25"] {
+    for (part, failures) in [("10.40.0.0/25", 0), ("10.40.0.128/25", 0), ("10.40.0.64/26", 0), ("10.40.0.48/28", 1)] {
         let mut simulation = Simulation::new();
-        simulation.run(20_000, &[half]);
-        assert_eq!(simulation.down(), ["10.40.0.0/24"]);
+        simulation.run(60_000, &[part]);
+        assert_eq!((simulation.down(), simulation.failures), (vec!["10.40.0.0/24".to_owned()], failures));
     }
 }
 
@@ -116,9 +116,9 @@ fn a_silent_peer_keeps_its_path_if_there_is_no_better_one() {
     simulation.run(1000, &[]);
     simulation.may_leave = false;
     simulation.run_with(10_000, |_, _| false);
-    assert!(simulation.down().is_empty());
+    assert!(simulation.down().is_empty() && simulation.path.is_silent());
     simulation.may_leave = true;
-    simulation.run_with(300, |_, _| false);
+    simulation.run_with(1300, |_, _| false);
     assert!(!simulation.path.is_up());
 }
 
@@ -138,4 +138,12 @@ fn a_working_path_needs_at_most_one_probe_per_block_and_interval() {
     simulation.run(5000, &[]);
     let sent = simulation.run(7500, &[]);
     assert!((30..50).contains(&sent), "{sent}");
+}
+
+#[test]
+fn probes_visit_every_address_of_a_block_except_its_holes() {
+    let block =
+        Block::new(net("10.32.0.0/29"), &[net("10.32.0.0/32"), net("10.32.0.4/32"), net("10.32.0.7/32")]).unwrap();
+    let visited = std::collections::BTreeSet::from_iter((0..9).map(|step| block.address(step)));
+    assert_eq!(Vec::from_iter(visited), [1, 2, 3, 5, 6].map(|last| IpAddr::from([10, 32, 0, last])));
 }

@@ -40,9 +40,9 @@ impl NativeRouting {
     /// For the encryption self-test: a local pod address, and an address of the peer to which it has a native route.
     pub(crate) fn test_addresses(&self, peer: PeerId) -> [Option<Ipv4Addr>; 2] {
         let path = self.peers.get(&peer).filter(|_| self.is_routed(peer)).map(|peer| &peer.paths[0]);
-        let [local, remote] = [Side::Local, Side::Remote].map(|side| Some(path?.blocks(side, true).next()?.ends[1]));
+        let [local, remote] = [Side::Local, Side::Remote].map(|side| Some(path?.blocks(side, true).next()?.last));
         // Towards other peers, a source that consults the native tables shows whether they leak.
-        let any = || Some(self.peers.values().find_map(|peer| peer.paths[0].blocks(Side::Local, true).next())?.ends[1]);
+        let any = || Some(self.peers.values().find_map(|peer| peer.paths[0].blocks(Side::Local, true).next())?.last);
         [local.or_else(any), remote].map(|address| match address? {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
@@ -94,7 +94,14 @@ impl NativeRouting {
     }
 
     fn native_path(&self, peer: Option<&Peer>, remote: IpAddr, overlay: model::Path) -> model::Path {
-        let mut reason = "both nodes allow native routing, and the underlay delivers pod addresses".to_owned();
+        let is_silent = peer.is_some_and(|peer| peer.paths.iter().any(Path::is_silent));
+        let mut reason = match is_silent {
+            true => {
+                "native routing probes are unanswered; the kernel keeps forwarding if only the peer's daemon is down"
+            }
+            false => "both nodes allow native routing, and the underlay delivers pod addresses",
+        }
+        .to_owned();
         let obstacles = peer.map(Peer::obstacles).unwrap_or_default();
         if !obstacles.is_empty() {
             let other = if overlay.encrypted { "the tunnel" } else { "VXLAN" };
@@ -107,7 +114,10 @@ impl NativeRouting {
             endpoint: Some(SocketAddr::new(remote, 0)),
             via: Vec::new(),
             mtu: peer.map_or(overlay.mtu, |peer| peer.terms.mtu),
-            rtt_us: self.last_probe(overlay.peer).and_then(|(_, rtt)| rtt.as_micros().try_into().ok()),
+            rtt_us: self
+                .last_probe(overlay.peer)
+                .filter(|_| !is_silent)
+                .and_then(|(_, rtt)| rtt.as_micros().try_into().ok()),
             jitter_us: None,
             loss: None,
             cipher: None,
@@ -132,10 +142,13 @@ impl Peer {
             let down = path.blocks(Side::Remote, false).map(|block| format!("to {}", block.prefix)).chain(local);
             if path.is_failing() { &mut unanswered } else { &mut validating }.extend(down);
         }
+        if let Some(error) = self.send_errors.iter().flatten().next() {
+            obstacles.push(format!("failed to send a probe: {error}; check this host's output chains, routes and MTU"));
+        }
         if !unanswered.is_empty() {
             obstacles.push(format!(
                 "probes {} get no reply; check the underlay's routes for pod prefixes, its source/destination check and MTU, \
-                 and the hosts' forward chains",
+                 and both hosts' firewalls",
                 list(&unanswered)
             ));
         }

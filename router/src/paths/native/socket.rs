@@ -59,18 +59,12 @@ impl ProbeLog {
     }
 }
 
-/// Hands an IP packet to the link's next hop, whatever its destination. A failure counts as a lost probe.
-pub(super) fn send(link: &Link, packet: &[u8]) {
+/// Hands an IP packet to the link's next hop, whatever its destination.
+pub(super) fn send(link: &Link, packet: &[u8]) -> io::Result<()> {
     // An IPv4 route can have an IPv6 gateway, which the route to the peer then supplies.
     let next_hop = if link.gateway.is_ipv4() == link.remote.is_ipv4() { link.gateway } else { link.remote };
-    if let Err(error) = send_to(link.interface, next_hop, packet) {
-        tracing::trace!(%error, %next_hop, "failed to send a native routing probe");
-    }
-}
-
-/// Uses a new socket, because packets that wait for a dead neighbour would fill the send buffer of a shared one.
-fn send_to(interface: u32, next_hop: IpAddr, packet: &[u8]) -> io::Result<()> {
-    let (address, interface) = (SocketAddr::new(next_hop, 0), NonZeroU32::new(interface));
+    // A new socket, because packets that wait for a dead neighbour would fill the send buffer of a shared one.
+    let (address, interface) = (SocketAddr::new(next_hop, 0), NonZeroU32::new(link.interface));
     let socket = Socket::new(Domain::for_address(address), Type::RAW.nonblocking(), Some(Protocol::from(RAW)))?;
     match next_hop {
         IpAddr::V4(_) => socket.bind_device_by_index_v4(interface)?,

@@ -51,10 +51,11 @@ fn render(rule: &Accept) -> String {
     };
     let destination = rule.destination.map(|prefix| {
         let family = if prefix.addr().is_ipv4() { "ip" } else { "ip6" };
+        let source = rule.source.map(|source| format!(" {family} saddr {source}")).unwrap_or_default();
         match prefix.prefix_len() {
             0 => format!(" meta nfproto {}", if prefix.addr().is_ipv4() { "ipv4" } else { "ipv6" }),
             length if length == prefix.max_prefix_len() => format!(" {family} daddr {}", prefix.addr()),
-            _ => format!(" {family} daddr {prefix}"),
+            _ => format!("{source} {family} daddr {prefix}"),
         }
     });
     let port = rule.port.map(|(protocol, port)| format!(" {protocol} dport {port}"));

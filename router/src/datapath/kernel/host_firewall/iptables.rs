@@ -96,7 +96,8 @@ fn unconditional_target(rule: &str) -> Option<String> {
 /// A rule exactly as `iptables-save` prints it, so that the two can be compared.
 fn render(rule: &Accept) -> String {
     let destination = rule.destination.filter(|prefix| prefix.prefix_len() > 0);
-    let destination = destination.map(|prefix| format!("-d {prefix} ")).unwrap_or_default();
+    let source = rule.source.map(|prefix| format!("-s {prefix} ")).unwrap_or_default();
+    let destination = destination.map(|prefix| format!("{source}-d {prefix} ")).unwrap_or_default();
     let port = rule.port.map(|(name, port)| format!("-p {name} -m {name} --dport {port} ")).unwrap_or_default();
     match rule.interfaces {
         Interfaces::In(prefix) => format!("{destination}-i {prefix}+ {port}-j ACCEPT"),

@@ -138,8 +138,8 @@ impl HostFirewall {
     }
 
     pub(super) fn update(&mut self, overlay: &Overlay, tcp_listener: Option<SocketAddr>, is_native: bool) {
-        let probes = overlay.ranges().filter(|_| is_native).map(Accept::native_probes);
-        let optional = tcp_listener.map(Accept::tcp_listener).into_iter().chain(probes);
+        let native = if is_native { rules::native_routing(overlay) } else { Vec::new() };
+        let optional = tcp_listener.map(Accept::tcp_listener).into_iter().chain(native);
         let all = || rules::required(overlay).into_iter().chain(optional).collect();
         let rules = if self.enabled { all() } else { Vec::new() };
         if let Some((sender, _)) = self.thread.as_ref().filter(|_| self.sent.as_ref() != Some(&rules)) {

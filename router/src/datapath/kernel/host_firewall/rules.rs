@@ -31,11 +31,13 @@ pub(super) enum Interfaces {
     Any,
 }
 
-/// One accept rule. All but those for the TCP listener and native routing probes are limited to our interfaces.
+/// One accept rule. All but those for the TCP listener and native routing are limited to our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accept {
     pub(super) hook: &'static str,
     pub(super) interfaces: Interfaces,
+    /// Only with a destination of the same family.
+    pub(super) source: Option<IpNet>,
     pub(super) destination: Option<IpNet>,
     /// Protocol name and destination port.
     pub(super) port: Option<(&'static str, u16)>,
@@ -43,7 +45,7 @@ pub(super) struct Accept {
 
 impl Accept {
     fn all(hook: &'static str, interfaces: Interfaces) -> Self {
-        Self { hook, interfaces, destination: None, port: None }
+        Self { hook, interfaces, source: None, destination: None, port: None }
     }
 
     /// `[::]` listens in both families, and `0.0.0.0` only in IPv4.
@@ -54,11 +56,6 @@ impl Accept {
             specific => Some(specific.into()),
         };
         Self { destination, port: Some(("tcp", address.port())), ..Self::all(INPUT, Interfaces::Any) }
-    }
-
-    /// Outgoing probes. Incoming ones are forwarded like pod traffic.
-    pub(super) fn native_probes(range: IpNet) -> Self {
-        Self { destination: Some(range), port: Some(("udp", PROBE_PORT)), ..Self::all(OUTPUT, Interfaces::Any) }
     }
 
     fn input(prefix: &'static str, destination: IpNet) -> Self {
@@ -90,6 +87,18 @@ pub(super) fn required(overlay: &Overlay) -> Vec<Accept> {
     }
     if overlay.exposed {
         rules.extend(MULTICAST.map(|groups| Accept::input(TUNNEL_PREFIX, groups)));
+    }
+    rules
+}
+
+/// Outgoing probes, and traffic between the uplink and the links of other plugins. The guard validates its sources.
+pub(super) fn native_routing(overlay: &Overlay) -> Vec<Accept> {
+    let mut rules = Vec::new();
+    for range in overlay.ranges() {
+        let to_range = |hook| Accept { destination: Some(range), ..Accept::all(hook, Interfaces::Any) };
+        rules.push(Accept { port: Some(("udp", PROBE_PORT)), ..to_range(OUTPUT) });
+        let sources = overlay.ranges().filter(|source| source.addr().is_ipv4() == range.addr().is_ipv4());
+        rules.extend(sources.map(|source| Accept { source: Some(source), ..to_range(FORWARD) }));
     }
     rules
 }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use meshwork_api::link::Mac;
 
-use super::{NativeTraffic, PROBE_MAGIC, PROBE_PORT};
+use super::{Admission, NativeTraffic, PROBE_MAGIC, PROBE_PORT};
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::guard::{FAMILIES, KEEP_SOURCE, TABLE, insert, line, rule};
 use crate::datapath::kernel::node_traffic::UNDERLAY_MARK;
@@ -39,14 +39,19 @@ pub(in crate::datapath::kernel) fn append(
     traffic: Option<&NativeTraffic>,
     has_dnat: bool,
 ) {
-    let traffic = traffic.filter(|traffic| !traffic.admissions.is_empty());
+    let traffic = traffic.filter(|traffic| traffic.has_peers());
     for (chain, hook) in [(INBOUND, ""), (PROBES, ""), (MARKING, "{ type filter hook prerouting priority -90; }")] {
         let is_used = traffic.is_some() && (chain != MARKING || has_dnat);
         let (hook, command) = if is_used { (hook, "flush") } else { ("", "delete") };
         line(script, &format!("add chain {TABLE} {chain} {hook}\n{command} chain {TABLE} {chain}"));
     }
+    for counter in [SENT, RECEIVED] {
+        line(script, &format!("add counter {TABLE} {counter}"));
+        if traffic.is_none() {
+            line(script, &format!("delete counter {TABLE} {counter}"));
+        }
+    }
     let Some(traffic) = traffic else { return };
-    line(script, &format!("add counter {TABLE} {SENT}\nadd counter {TABLE} {RECEIVED}"));
     let probe = format!("udp dport {PROBE_PORT} @th,64,32 {:#x}", u32::from_be_bytes(PROBE_MAGIC));
     if let Some(vxlan) = &overlay.clear {
         // The guard's own rules refuse nested VXLAN.
@@ -55,16 +60,15 @@ pub(in crate::datapath::kernel) fn append(
     let mirrors = ProbeAddresses::of(overlay.range4, overlay.range6).map(|addresses| addresses.mirror);
     for ((ip, family, of_family), mirror) in FAMILIES.into_iter().zip(mirrors) {
         let (from_pod, to_pod) = (format!("{ip} saddr @local{family}"), format!("{ip} daddr @local{family}"));
-        rule(script, INBOUND, &format!("{probe} {to_pod} {ip} daddr set {mirror} notrack accept"));
+        rule(script, INBOUND, &format!("{probe} {to_pod} {ip} daddr set {mirror} accept"));
+        // Incoming probes are tracked, so that rules for new connections apply. They are dropped before an entry is made.
+        rule(script, KEEP_SOURCE, &format!("{probe} {ip} daddr {mirror} snat {ip} to {ip} saddr"));
         rule(script, INBOUND, &format!("{to_pod} counter name {RECEIVED} accept"));
-        for (interface, senders) in prefixes(traffic, of_family) {
+        for (interface, senders) in prefixes(traffic.admissions.iter().chain(&traffic.inbound_only), of_family) {
             admit(script, ip, interface, &senders);
             // `sources` has already dropped the overlay sources that are not admitted.
             insert(script, FROM_OUTSIDE, &format!("meta iif {interface} {ip} saddr @overlay{family} accept"));
-            let all = set(IpNet::aggregate(&senders.into_values().flatten().collect()).iter().map(ToString::to_string));
-            let leaving = format!("meta oif {interface} {ip} daddr {all} {from_pod}");
-            insert(script, "guard", &format!("{leaving} counter name {SENT} accept"));
-            rule(script, PROBES, &format!("meta iif 0 {leaving} accept"));
+            rule(script, PROBES, &format!("meta iif 0 meta oif {interface} {ip} daddr {} accept", merged(senders)));
             // Pre-empts a catch-all masquerade rule, also for the pods of other plugins.
             let to_peer = format!("meta oif {interface} {from_pod} {ip} daddr @overlay{family}");
             rule(script, KEEP_SOURCE, &format!("{to_peer} snat {ip} to {ip} saddr"));
@@ -72,6 +76,10 @@ pub(in crate::datapath::kernel) fn append(
                 let log = format!("log prefix \"{interface}\" group {group} queue-threshold 1");
                 rule(script, PROBES, &format!("meta iif {interface} {ip} daddr {mirror} {log}"));
             }
+        }
+        for (interface, peers) in prefixes(&traffic.admissions, of_family) {
+            let leaving = format!("meta oif {interface} {ip} daddr {} {from_pod}", merged(peers));
+            insert(script, "guard", &format!("{leaving} counter name {SENT} accept"));
         }
         if has_dnat {
             // Such a reply is routed with its pod's address, but leaves with one that only the overlay may carry.
@@ -86,9 +94,9 @@ pub(in crate::datapath::kernel) fn append(
     insert(script, "clear", &format!("{probe} notrack accept"));
 }
 
-fn prefixes(traffic: &NativeTraffic, of_family: fn(&IpAddr) -> bool) -> Prefixes {
+fn prefixes<'a>(admissions: impl IntoIterator<Item = &'a Admission>, of_family: fn(&IpAddr) -> bool) -> Prefixes {
     let mut prefixes = Prefixes::new();
-    for admission in &traffic.admissions {
+    for admission in admissions {
         let links = admission.links.iter().filter(|link| of_family(&link.remote));
         let senders = links.flat_map(|link| link.inputs.iter().map(|interface| (*interface, link.mac)));
         for (interface, mac) in BTreeSet::from_iter(senders) {
@@ -115,6 +123,10 @@ fn admit(script: &mut String, ip: &str, interface: u32, senders: &BTreeMap<Optio
             insert(script, "sources", &format!("meta iif {interface} {key} {} jump {INBOUND}", set(elements)));
         }
     }
+}
+
+fn merged(by_mac: BTreeMap<Option<[u8; 6]>, Vec<IpNet>>) -> String {
+    set(IpNet::aggregate(&by_mac.into_values().flatten().collect()).iter().map(ToString::to_string))
 }
 
 fn set(elements: impl IntoIterator<Item = String>) -> String {

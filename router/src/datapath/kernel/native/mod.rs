@@ -62,6 +62,8 @@ pub(crate) struct NativePath {
 #[derive(Debug)]
 pub(crate) struct NativeTraffic {
     pub(crate) admissions: Vec<Admission>,
+    /// Peers to which only probes may be sent, because this node encrypts its traffic to them.
+    pub(crate) inbound_only: Vec<Admission>,
     pub(crate) paths: BTreeSet<NativePath>,
     /// The NFLOG group that receives probes.
     pub(crate) log_group: Option<u16>,
@@ -69,6 +71,10 @@ pub(crate) struct NativeTraffic {
 }
 
 impl NativeTraffic {
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.admissions.is_empty() || !self.inbound_only.is_empty()
+    }
+
     pub(super) fn read_counters(&self) {
         let counters = firewall_byte_counters(super::guard::TABLE_NAME).unwrap_or_default();
         let mut installed = self.feedback.lock();

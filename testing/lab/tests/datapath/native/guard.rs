@@ -55,15 +55,26 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     sh(fabric, "ip link set switch address 02:00:00:00:00:99");
     pair.wait_for(SHARED);
 
+    let assert_no_leak = || {
+        let capture = lab.capture("leak", "").unwrap();
+        for &address in strict.addresses() {
+            assert_eq!(Ping::to(address).marked(MARKER).run(target.namespace()).unwrap().received, 0);
+        }
+        assert!(!finish_capture(lab, capture).iter().any(|packet| packet.contains(MARKER)));
+    };
+    let divert = |verb: &str| {
+        let [v4, v6] = of_strict;
+        sh(h1.namespace(), &format!("ip route {verb} {v4} via 192.0.2.2; ip route {verb} {v6} via 2001:db8::2"));
+    };
+    divert("add");
+    assert_no_leak();
+    divert("del");
+
     h1.kill().unwrap();
     sh(h1.namespace(), "nft flush ruleset");
     assert!(
         peer.addresses().iter().all(|address| answers(target.namespace(), *address)),
         "the kernel keeps forwarding"
     );
-    let capture = lab.capture("leak", "").unwrap();
-    for &address in strict.addresses() {
-        assert_eq!(Ping::to(address).marked(MARKER).run(target.namespace()).unwrap().received, 0);
-    }
-    assert!(!finish_capture(lab, capture).iter().any(|packet| packet.contains(MARKER)));
+    assert_no_leak();
 }

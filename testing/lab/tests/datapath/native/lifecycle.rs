@@ -11,7 +11,7 @@ use crate::support::wait_until;
 
 /// Routing rules, routes and chains.
 fn has_objects(host: &Host) -> bool {
-    let listing = sh(host.namespace(), "ip rule; ip -6 rule; ip route show table all; nft list chains");
+    let listing = sh(host.namespace(), "ip rule; ip -6 rule; ip route show table all; nft list ruleset");
     listing.contains(" 6787") || listing.contains("native")
 }
 

@@ -126,7 +126,7 @@ fn a_low_mtu_or_a_host_firewall_that_would_drop_pod_traffic_leads_to_vxlan() {
     let pair = Pair::routed(builder("nativemtu", 2));
     let (fabric, h2) = (pair.lab.fabric().namespace(), pair.lab.host(2).namespace());
     let firewall = "nft 'add table inet host; add chain inet host f { type filter hook forward priority 0; }; \
-                    add rule inet host f iifname eth0 ct state != established drop'";
+                    add rule inet host f iifname eth0 ct state new drop'";
     for (namespace, fault, repair) in
         [(fabric, "ip link set h2 mtu 1390", "ip link set h2 mtu 1500"), (h2, firewall, "nft delete table inet host")]
     {
