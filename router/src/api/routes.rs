@@ -130,6 +130,7 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.tcp_fallback = Some(services.node.tcp_fallback().await?);
     report.service_proxy = services.node.service_proxy().await?;
     report.bgp = services.node.bgp().await?.summary();
+    report.native_routing = services.node.native_routing().await?;
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {

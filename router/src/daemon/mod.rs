@@ -89,6 +89,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     let mut config = flags.resolve(&host_name())?;
     host.migration.apply(&mut config)?;
     let bgp = host.bgp.resolve(&config.overlay_ranges(), api_server.clone())?;
+    host.native.validate(&config)?;
     let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
     if is_idle {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

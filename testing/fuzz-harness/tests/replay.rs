@@ -62,6 +62,7 @@ targets!(
     floating,
     bgp,
     bgp_peer,
+    native,
     keys,
     credentials,
     admission,

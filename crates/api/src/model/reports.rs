@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{BgpSummary, Paths, PeerName, Removed, Status, TcpFallback};
+use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -37,6 +37,9 @@ pub struct StatusReport {
     /// The service proxy; absent if it is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_proxy: Option<crate::service_proxy::ProxySummary>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native_routing: Option<NativeSummary>,
 }
 
 impl From<Status> for StatusReport {
@@ -51,6 +54,7 @@ impl From<Status> for StatusReport {
             key_ids: Vec::new(),
             policy_controller: None,
             service_proxy: None,
+            native_routing: None,
         }
     }
 }
@@ -74,13 +78,16 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub tcp: Vec<PeerId>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native: Option<NativeRouting>,
 }
 
 impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle, bgp: None, tcp: Vec::new() }
+        Self { paths, idle, bgp: None, tcp: Vec::new(), native: None }
     }
 }
 

@@ -14,6 +14,7 @@ mod keys;
 mod links;
 mod manifests;
 mod names;
+mod native;
 mod records;
 mod ring;
 mod rows;
@@ -66,6 +67,7 @@ pub const TARGETS: &[Target] = &[
         seeds: settings::bgp_peer_seeds,
         bound: bound(64, 64, 9000, 1),
     },
+    Target { name: "native", run: native::run, seeds: native::seeds, bound: bound(64, JSON, 4000, 1) },
     Target { name: "keys", run: keys::run, seeds: keys::seeds, bound: bound(16, 16, 200, 1) },
     Target { name: "credentials", run: credentials::run, seeds: credentials::seeds, bound: bound(256, FRAME, 4200, 4) },
     Target {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use ipnet::IpNet;
 
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::native::PROBE_PORT;
 use crate::datapath::kernel::{HEALTH_CHECK_MARK, POD_LINK_PREFIX, SERVICE_MARK};
 
 /// Name prefixes of our interfaces: pod links, and the TUN and VXLAN devices.
@@ -30,11 +31,14 @@ pub(super) enum Interfaces {
     Any,
 }
 
-/// One accept rule. All but those of the TCP listener and the service proxy are limited to our interfaces.
+/// One accept rule. All but those for the TCP listener, native routing and the service proxy are limited to our
+/// interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Accept {
     pub(super) hook: &'static str,
     pub(super) interfaces: Interfaces,
+    /// Only with a destination of the same family.
+    pub(super) source: Option<IpNet>,
     pub(super) destination: Option<IpNet>,
     /// Protocol name and destination port.
     pub(super) port: Option<(&'static str, u16)>,
@@ -44,7 +48,7 @@ pub(super) struct Accept {
 
 impl Accept {
     fn all(hook: &'static str, interfaces: Interfaces) -> Self {
-        Self { hook, interfaces, destination: None, port: None, mark: None }
+        Self { hook, interfaces, source: None, destination: None, port: None, mark: None }
     }
 
     /// `[::]` listens in both families, and `0.0.0.0` only in IPv4.
@@ -93,6 +97,18 @@ pub(super) fn required(overlay: &Overlay) -> Vec<Accept> {
     }
     if overlay.exposed {
         rules.extend(MULTICAST.map(|groups| Accept::input(TUNNEL_PREFIX, groups)));
+    }
+    rules
+}
+
+/// Outgoing probes, and traffic between the uplink and the links of other plugins. The guard validates its sources.
+pub(super) fn native_routing(overlay: &Overlay) -> Vec<Accept> {
+    let mut rules = Vec::new();
+    for range in overlay.ranges() {
+        let to_range = |hook| Accept { destination: Some(range), ..Accept::all(hook, Interfaces::Any) };
+        rules.push(Accept { port: Some(("udp", PROBE_PORT)), ..to_range(OUTPUT) });
+        let sources = overlay.ranges().filter(|source| source.addr().is_ipv4() == range.addr().is_ipv4());
+        rules.extend(sources.map(|source| Accept { source: Some(source), ..to_range(FORWARD) }));
     }
     rules
 }
