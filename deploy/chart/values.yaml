@@ -51,6 +51,19 @@ tcpFallback:
   # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT. It also applies to `join`.
   proxySecret: ""
 
+# Route each node's pod addresses in AWS VPC route tables, for native routing; see docs/guides/aws-vpc.md.
+aws:
+  # IDs of the route tables of the nodes' subnets. Setting them adds the mesh-aws container.
+  routeTables: []
+  # Add no route to a table that has this many of the same IP family. 0 fills it up to its quota.
+  maxRoutes: 0
+  # Remove the routes. Roll this out before clearing routeTables or uninstalling.
+  withdraw: false
+  # A Secret in this namespace with variables such as AWS_ACCESS_KEY_ID. The default is the instance's IAM role.
+  credentialsSecret: ""
+  # More variables for mesh-aws, such as MESH_AWS_INTERVAL or AWS_REGION.
+  settings: {}
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 
@@ -74,4 +87,5 @@ metrics:
 resources:
   daemon: { requests: { cpu: 250m, memory: 64Mi } }
   cluster: { requests: { cpu: 10m, memory: 16Mi } }
+  aws: { requests: { cpu: 10m, memory: 16Mi } }
   policy: { requests: { cpu: 10m, memory: 32Mi } }

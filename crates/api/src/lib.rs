@@ -26,3 +26,4 @@ pub mod service;
 #[cfg(feature = "listen")]
 pub mod socket;
 pub mod trace;
+pub mod vpc;

@@ -166,7 +166,40 @@ spec:
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
         - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
+      {{- if (.Values.aws).routeTables }}
+      # Keeps this node's routes in the VPC's route tables.
+      - name: aws
+        image: {{ include "image" . }}
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        terminationMessagePolicy: FallbackToLogsOnError
+        command: [/bin/mesh-aws]
+        {{- with .Values.aws.credentialsSecret }}
+        envFrom: [{ secretRef: { name: {{ quote . }} } }]
+        {{- end }}
+        env:
+        - { name: MESH_AWS_ROUTE_TABLE, value: {{ join "," .Values.aws.routeTables | quote }} }
+        {{- with .Values.aws.maxRoutes }}
+        - { name: MESH_AWS_MAX_ROUTES, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.aws.withdraw }}
+        - { name: MESH_AWS_WITHDRAW, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.logFormat }}
+        - { name: MESH_AWS_LOG_FORMAT, value: {{ quote . }} }
+        {{- end }}
+        {{- range $name, $value := .Values.aws.settings }}
+        - { name: {{ quote $name }}, value: {{ quote $value }} }
+        {{- end }}
+        securityContext: { capabilities: { drop: [ALL] } }
+        resources: {{- toYaml (.Values.resources.aws | default dict) | nindent 10 }}
+        volumeMounts:
+        - { name: run, mountPath: /run/meshwork }
+        - { name: aws, mountPath: /var/lib/meshwork/aws }
+      {{- end }}
       volumes:
+      {{- if (.Values.aws).routeTables }}
+      - { name: aws, hostPath: { path: /var/lib/meshwork/aws, type: DirectoryOrCreate } }
+      {{- end }}
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }

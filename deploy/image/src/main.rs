@@ -7,7 +7,7 @@ use clap::Parser;
 use meshwork_image::{Architecture, Image, ImageError, Layer};
 
 /// The Meshwork binaries.
-const PROGRAMS: [&str; 5] = ["meshd", "meshctl", "mesh-npc", "mesh-cni", "mesh-cluster"];
+const PROGRAMS: [&str; 6] = ["meshd", "meshctl", "mesh-npc", "mesh-cni", "mesh-cluster", "mesh-aws"];
 
 /// The alias of `mesh-cluster` that `meshd` runs for ring bootstrap.
 const ELECTION: &str = "mesh-elect";
@@ -20,7 +20,7 @@ const XTABLES_DIRECTORIES: [&str; 4] =
 /// Where `meshwork_sys::nft` looks for the newer nft.
 const NFT_FALLBACK: &str = "/opt/meshwork/nft";
 
-/// The CA bundle, needed for DNS over TLS. This machine's is used only if the sysroot has none.
+/// The CA bundle, needed for DNS over TLS and the EC2 API. This machine's is used only if the sysroot has none.
 const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
 #[derive(Debug, Parser)]

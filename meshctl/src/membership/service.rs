@@ -13,13 +13,17 @@ const UNIT_FILE: &str = "systemd/system/meshwork.service";
 const POLICY_UNIT: &str = "mesh-npc.service";
 const DOCKER_UNIT: &str = "mesh-docker.service";
 const DOCKER_SOCKET_UNIT: &str = "mesh-docker.socket";
+const AWS_UNIT: &str = "mesh-aws.service";
+const AWS_PURGE_UNIT: &str = "mesh-aws-purge.service";
 
 /// The package's configuration files, which are written to `/etc` on hosts without the package.
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 10] = [
     (UNIT_FILE, include_str!("../../../deploy/debian/meshwork.service")),
     ("systemd/system/mesh-npc.service", include_str!("../../../deploy/debian/mesh-npc.service")),
     ("systemd/system/mesh-docker.service", include_str!("../../../deploy/debian/mesh-docker.service")),
     ("systemd/system/mesh-docker.socket", include_str!("../../../deploy/debian/mesh-docker.socket")),
+    ("systemd/system/mesh-aws.service", include_str!("../../../deploy/debian/mesh-aws.service")),
+    ("systemd/system/mesh-aws-purge.service", include_str!("../../../deploy/debian/mesh-aws-purge.service")),
     ("systemd/networkd.conf.d/meshwork.conf", include_str!("../../../deploy/debian/networkd.conf")),
     ("systemd/network/00-meshwork.network", include_str!("../../../deploy/debian/meshwork.network")),
     ("systemd/network/00-meshwork.link", include_str!("../../../deploy/debian/meshwork.link")),
@@ -83,6 +87,12 @@ pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
     }
     if paths.is_installed(&format!("systemd/system/{DOCKER_UNIT}")) {
         systemctl(&["disable", "--now", DOCKER_SOCKET_UNIT, DOCKER_UNIT])?;
+    }
+    if paths.etc("meshwork/mesh-aws.env").exists()
+        && let Err(error) =
+            systemctl(&["disable", "--now", AWS_UNIT]).and_then(|()| systemctl(&["start", AWS_PURGE_UNIT]))
+    {
+        eprintln!("meshctl: warning: {error:#}; delete the VPC routes to this node with `aws ec2 delete-route`");
     }
     systemctl(&["disable", "--now", UNIT])?;
     if paths.is_installed(&format!("systemd/system/{POLICY_UNIT}")) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport, TcpFallback};
+use meshwork_api::vpc::VpcRoutes;
 use serde::Serialize;
 
 use super::{Width, list, peer, variant_name};
@@ -27,6 +28,9 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
+    if let Some(routes) = &report.vpc_routes {
+        vpc_routes(&mut text, routes);
+    }
     text.0
 }
 
@@ -130,6 +134,15 @@ fn dns(text: &mut Lines, response: &Status) {
             text.line("ClusterDNS", format!("{} ({server})", list(&response.dns.cluster)));
         }
     }
+}
+
+fn vpc_routes(text: &mut Lines, routes: &VpcRoutes) {
+    let VpcRoutes { installed, over_quota, blocked, .. } = routes;
+    text.service("aws");
+    text.line("RouteTables", list(&routes.route_tables));
+    text.lines("Interface", Some(&routes.interface).filter(|id| !id.is_empty()));
+    text.line("Routes", format!("{installed} installed, {over_quota} over quota, {blocked} blocked"));
+    text.lines("Note", &routes.notes);
 }
 
 fn health(response: &Status) -> &'static str {

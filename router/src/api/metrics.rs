@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::slots::Slots;
-use super::{dns_metrics, subnet_routes, tcp_metrics};
+use super::{dns_metrics, subnet_routes, tcp_metrics, vpc_metrics};
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
 use crate::observe::health::sort_causes_first;
@@ -80,6 +80,7 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
     let mut text = String::new();
     let mut registry = registry(&status, &paths.paths);
     tcp_metrics::register(&mut registry, &fallback, &paths);
+    vpc_metrics::register(&mut registry, &node.vpc_routes().await.ok().flatten().unwrap_or_default());
     register_work(&mut registry, work);
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);

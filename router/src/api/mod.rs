@@ -30,6 +30,7 @@ mod takeover;
 mod tcp_metrics;
 mod tokens;
 mod trace;
+mod vpc_metrics;
 
 pub use crate::compat::api::*;
 pub use crate::listener::ListenerState;

@@ -127,6 +127,7 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.node_encryption = Some(services.node.encrypts_node_traffic().await?);
     report.datapath_workers = Some(services.node.datapath_workers().await?);
     report.tcp_fallback = Some(services.node.tcp_fallback().await?);
+    report.vpc_routes = services.node.vpc_routes().await?;
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use meshwork_api::policy::controller_socket;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_kubernetes::{DiskCache, Health};
 use meshwork_sys::sysctl;
 
@@ -37,7 +38,7 @@ pub(super) fn remove_runtime_files(socket: &Path) {
     accounting::restore(&controller_socket(socket));
     let sockets = [socket.to_owned(), controller_socket(socket)].into_iter().filter(|path| is_stale_socket(path));
     for path in sockets
-        .chain([Health::sidecar_report(socket)])
+        .chain([Health::sidecar_report(socket), VpcRoutes::path(socket)])
         .chain(RUNTIME_FILES.map(|suffix| runtime_files::beside(socket, suffix)))
     {
         if let Err(error) = runtime_files::remove(&path) {
@@ -59,6 +60,13 @@ pub(super) fn remove_caches(socket: &Path, state_dir: &Path) {
     meshwork_dns::Dns::purge_cache(state_dir);
     if !controller_socket(socket).exists() {
         DiskCache::purge(&state_dir.join("policy-cache"));
+    }
+}
+
+/// The daemon has no AWS credentials, so it can only point to the routes that `mesh-aws` has recorded.
+pub(super) fn report_vpc_routes(state_dir: &Path) {
+    if state_dir.join("aws/routes.json").exists() {
+        eprintln!("AWS route tables may still have routes to this node; remove them with `mesh-aws --purge`");
     }
 }
 

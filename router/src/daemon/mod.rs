@@ -102,6 +102,7 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
         purge_everything()?;
         leftovers::remove_runtime_files(&config.socket);
         leftovers::remove_caches(&config.socket, &config.state_dir);
+        leftovers::report_vpc_routes(&config.state_dir);
         leftovers::report_sysctls();
         return Ok(());
     }

@@ -12,6 +12,7 @@ use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
@@ -164,6 +165,7 @@ impl NodeHandle {
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
+        fn vpc_routes() -> Option<VpcRoutes> = VpcRoutes::read(&node.mesh.config().socket);
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();

@@ -12,6 +12,7 @@ use meshwork_api::event::{Event, EventKind, PodChange};
 use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerName, PeerState};
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_dns::MetricsSnapshot;
 use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
@@ -111,6 +112,7 @@ impl Node {
         reasons.extend(self.host.overlaps());
         reasons.extend(self.io.dns.iter().flat_map(|dns| dns.status().faults));
         reasons.extend(self.sidecar_health().faults.iter().map(|fault| format!("mesh-cluster: {fault}")));
+        reasons.extend(VpcRoutes::reasons(&self.mesh.config().socket));
         reasons.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
         let unknown = self.mesh.config().meaningless.iter();
         reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));

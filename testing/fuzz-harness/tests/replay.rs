@@ -82,6 +82,7 @@ targets!(
     policies,
     cni,
     container_resolver,
+    ec2,
     requests,
     answers,
     settings,

@@ -4,6 +4,7 @@ use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
 use super::{Paths, PeerName, Removed, Status, TcpFallback};
+use crate::vpc::VpcRoutes;
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -25,6 +26,9 @@ pub struct StatusReport {
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
+    /// The state of `mesh-aws`; absent if it is not in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vpc_routes: Option<VpcRoutes>,
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
@@ -41,6 +45,7 @@ impl From<Status> for StatusReport {
             node_encryption: None,
             datapath_workers: None,
             tcp_fallback: None,
+            vpc_routes: None,
             key_ids: Vec::new(),
             policy_controller: None,
         }

@@ -5,6 +5,7 @@ mod cni;
 mod connectivity;
 mod credentials;
 mod docker;
+mod ec2;
 mod firewall;
 mod floating;
 mod gossip;
@@ -100,6 +101,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "policies", run: manifests::edits, seeds: manifests::edit_seeds, bound: bound(2048, JSON, 25, 80) },
     Target { name: "cni", run: cni::run, seeds: cni::seeds, bound: bound(256, JSON, 8000, 4) },
     Target { name: "container_resolver", run: docker::run, seeds: docker::seeds, bound: bound(64, FRAME, 4000, 2) },
+    Target { name: "ec2", run: ec2::run, seeds: ec2::seeds, bound: bound(64, FRAME, 8000, 2) },
     Target { name: "requests", run: api::requests, seeds: api::request_seeds, bound: bound(4096, JSON, 8000, 2) },
     Target { name: "answers", run: api::answers, seeds: api::answer_seeds, bound: bound(64, JSON, 8000, 2) },
     Target { name: "settings", run: settings::run, seeds: settings::seeds, bound: bound(4096, JSON, 4000, 8) },

@@ -5,6 +5,9 @@
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;
+#[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../fixtures/tools.rs"]
+mod tools;
 
 mod addresses;
 mod families;
@@ -15,3 +18,4 @@ mod pools;
 mod rolled_back;
 mod sandboxes;
 mod seeding;
+mod vpc;

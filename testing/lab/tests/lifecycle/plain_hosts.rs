@@ -93,7 +93,7 @@ fn the_package_has_what_its_service_starts() {
     let [bin, package, root] = ["bin", "meshwork.deb", "root"].map(|name| folder.path().join(name));
     fs::create_dir(&bin).unwrap();
     symlink(Binaries::find().unwrap().meshctl, bin.join("meshctl")).unwrap();
-    for program in ["meshd", "mesh-npc", "mesh-docker", "mesh-cni"] {
+    for program in ["meshd", "mesh-npc", "mesh-docker", "mesh-aws", "mesh-cni"] {
         fs::copy("/bin/true", bin.join(program)).unwrap();
     }
     let run = |program: &str, words: &[&Path]| {
@@ -102,7 +102,7 @@ fn the_package_has_what_its_service_starts() {
     };
     run(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/deb"), &[&bin, &package]);
     run("dpkg-deb", &[Path::new("-x"), &package, &root]);
-    for unit in ["meshwork.service", "mesh-npc.service", "mesh-docker.service"] {
+    for unit in ["meshwork.service", "mesh-npc.service", "mesh-docker.service", "mesh-aws.service"] {
         let unit = fs::read_to_string(root.join("lib/systemd/system").join(unit)).unwrap();
         let started = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/")?.split(' ').next()).unwrap();
         assert!(root.join(started).exists(), "{started}");

@@ -3,6 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
+/// No test runs `mesh-aws` with defaults that lead to AWS or to instance metadata.
+const NO_AWS: [(&str, &str); 4] = [
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+    ("AWS_ENDPOINT_URL", "http://127.0.0.1:9"),
+    ("AWS_ACCESS_KEY_ID", "dummy"),
+    ("AWS_SECRET_ACCESS_KEY", "dummy"),
+];
+
 /// clap indents terms by at most this much, and their descriptions further.
 const MAX_TERM_INDENT: usize = 6;
 
@@ -34,7 +42,7 @@ impl<'a> Section<'a> {
 /// The reference of the subcommand at `path`, followed by those of its own subcommands.
 pub(super) fn markdown(binary: &Path, path: &[&str]) -> String {
     // The help shows the current values of environment variables.
-    let output = Command::new(binary).args(path).arg("--help").env_clear().output().unwrap();
+    let output = Command::new(binary).args(path).arg("--help").env_clear().envs(NO_AWS).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let help = String::from_utf8(output.stdout).unwrap();
     let (about, rest) = help.split_once("Usage: ").unwrap();

@@ -71,8 +71,9 @@ fn the_cli_reference_is_current() {
 #[test]
 fn the_settings_reference_is_current() {
     let binaries = Binaries::find().unwrap();
+    let aws = binaries.meshd.with_file_name("mesh-aws");
     let sections =
-        [binaries.meshd, binaries.mesh_npc, binaries.mesh_cluster].map(|binary| help::markdown(&binary, &[]));
+        [binaries.meshd, binaries.mesh_npc, binaries.mesh_cluster, aws].map(|binary| help::markdown(&binary, &[]));
     assert_current("docs/reference/settings.md", &sections.concat());
 }
 

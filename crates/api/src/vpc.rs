@@ -1,0 +1,73 @@
+//! The state of `mesh-aws`, which it reports to `meshd` in a file beside the control socket.
+
+use std::fs::File;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// How often a running `mesh-aws` rewrites its report.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Allows for a restart of `mesh-aws`.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(30);
+const MAX_REPORT_BYTES: u64 = 64 << 10;
+
+/// This node's routes in AWS VPC route tables. Each prefix counts once per table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VpcRoutes {
+    /// ID of the network interface that the routes point to; empty until it is known.
+    pub interface: String,
+    /// IDs of the configured route tables.
+    pub route_tables: Vec<String>,
+    /// Prefixes that are routed to this node.
+    pub installed: u64,
+    /// Prefixes without a route because the table is full.
+    pub over_quota: u64,
+    /// Prefixes without a route because another route overlaps them or a request failed.
+    pub blocked: u64,
+    /// Requests to the EC2 API that succeeded.
+    pub successful_requests: u64,
+    /// Requests that EC2 throttled.
+    pub throttled_requests: u64,
+    /// Requests that failed for another reason.
+    pub failed_requests: u64,
+    /// Conditions that leave the node healthy, such as a full table.
+    pub notes: Vec<String>,
+    /// Faults, each with a remedy. They also appear in the status reasons.
+    pub problems: Vec<String>,
+}
+
+impl VpcRoutes {
+    /// The report's file. `mesh-aws` removes it when it is stopped.
+    #[must_use]
+    pub fn path(daemon_socket: &Path) -> PathBuf {
+        daemon_socket.with_file_name("mesh-aws.status")
+    }
+
+    /// Reads the report, if there is one. An outdated report gains a problem.
+    #[must_use]
+    pub fn read(daemon_socket: &Path) -> Option<Self> {
+        let path = Self::path(daemon_socket);
+        let file = File::open(&path).ok()?;
+        let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
+        let mut report: Self = serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()?;
+        if age > MAX_REPORT_AGE {
+            report.problems.push(format!(
+                "VPC routes are not updated because the process has stopped; start it, or delete {} if it is no longer used",
+                path.display()
+            ));
+        }
+        Some(report)
+    }
+
+    /// The report's problems as status reasons.
+    pub fn reasons(daemon_socket: &Path) -> impl Iterator<Item = String> {
+        let problems = Self::read(daemon_socket).into_iter().flat_map(|report| report.problems);
+        problems.map(|problem| format!("mesh-aws: {problem}"))
+    }
+}
