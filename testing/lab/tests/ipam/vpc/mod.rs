@@ -107,7 +107,7 @@ fn routes_follow_transfers_removal_and_drain_and_spare_foreign_ones() {
 
 #[test]
 fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
-    let lab = Lab::build("vpcquota").unwrap().hosts(1).flags(1, &UNENCRYPTED).up().unwrap();
+    let lab = Lab::build("vpcquota").unwrap().hosts(1).environment(1, "MESHD_ENCRYPTION", "off").up().unwrap();
     let (cloud, host) = (Cloud::start(&lab), lab.host(1));
     let [table, other] = [0, 1].map(|_| cloud.create_table(&cloud.vpc));
     let (flags, empty) = (format!("--route-table {table}"), cloud.routes(&table));
