@@ -27,3 +27,4 @@ pub mod service_proxy;
 #[cfg(feature = "listen")]
 pub mod socket;
 pub mod trace;
+pub mod vpc;

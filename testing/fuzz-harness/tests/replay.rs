@@ -85,6 +85,7 @@ targets!(
     policies,
     cni,
     container_resolver,
+    ec2,
     requests,
     answers,
     settings,

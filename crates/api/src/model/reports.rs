@@ -4,6 +4,7 @@ use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
 use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
+use crate::vpc::VpcRoutes;
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -28,6 +29,9 @@ pub struct StatusReport {
     /// BGP sessions and prefixes; absent while BGP is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bgp: Option<BgpSummary>,
+    /// The state of `mesh-aws`; absent if it is not in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vpc_routes: Option<VpcRoutes>,
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
@@ -51,6 +55,7 @@ impl From<Status> for StatusReport {
             datapath_workers: None,
             tcp_fallback: None,
             bgp: None,
+            vpc_routes: None,
             key_ids: Vec::new(),
             policy_controller: None,
             service_proxy: None,
