@@ -29,6 +29,9 @@ pub(crate) const INTERFACE: &str = "eth";
 /// The namespace of reservations, so that policies do not take them for pods of `default` or of the network.
 const RESERVED_NAMESPACE: &str = "meshwork-reserved";
 
+/// The network of a lease whose container has a second interface that policy does not cover. `mesh-npc` reports such leases.
+const POLICY_BYPASS_NETWORK: &str = "Docker (published ports)";
+
 /// How long a container's start waits for `meshd`. It covers a restart, but does not hold up dockerd for long.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -120,8 +123,10 @@ pub(crate) fn lease(
     address: Option<Ipv4Addr>,
     netns: &str,
     pod: &PodIdentity,
+    bypasses_policy: bool,
 ) -> Result<Lease> {
     let request = LeaseRequest {
+        network: Some(lease_network(network, bypasses_policy).to_owned()),
         interface: INTERFACE.to_owned(),
         netns: netns.to_owned(),
         pod: pod.clone(),
@@ -130,6 +135,15 @@ pub(crate) fn lease(
     let _leasing = lock(&driver.leasing);
     release_lease(driver, key, Some(RESERVED))?;
     Ok(driver.mesh.post("/v1/pods", &request)?)
+}
+
+/// What a lease names as its network. It tells the other daemons how to treat the container.
+pub(crate) fn lease_network(network: &Network, bypasses_policy: bool) -> &'static str {
+    match (network.internal, bypasses_policy) {
+        (true, _) => INTERNAL_NETWORK,
+        (false, true) => POLICY_BYPASS_NETWORK,
+        (false, false) => "Docker",
+    }
 }
 
 /// Retries while `meshd` is starting.
@@ -174,7 +188,7 @@ fn reservation(key: &str, network: &Network, address: Option<Ipv4Addr>) -> Lease
         claim: address.is_some(),
         pool: Some(network.pool_name()),
         mtu: network.mtu,
-        network: Some(if network.internal { INTERNAL_NETWORK } else { "Docker" }.to_owned()),
+        network: Some(lease_network(network, false).to_owned()),
         address_only: false,
         masquerade: !network.internal,
     }

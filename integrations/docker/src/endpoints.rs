@@ -18,7 +18,7 @@ use crate::{link, names, pools};
 
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
 
-pub(crate) const POLICY_BYPASS: &str = "published ports and outbound traffic use docker_gwbridge, where network policy \
+const POLICY_BYPASS: &str = "published ports and outbound traffic use docker_gwbridge, where network policy \
     does not apply; remove --publish, or create the network with --opt allow-policy-bypass=true";
 
 pub(crate) fn create(driver: &Driver, request: &EndpointRequest) -> Result<Value> {
@@ -55,11 +55,11 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
         let links = state.endpoints.values().filter_map(|other| other.joined.as_ref());
         links.filter(|joined| joined.netns == *netns).for_each(|joined| routes = &routes - &joined.routes);
     });
+    let joined = Joined { netns: netns.clone(), routes: routes.clone(), bypasses_policy };
     match identify(driver, &endpoint, &network) {
-        Ok(container) => when_ready(|| admit(driver, &key, netns, &container))?,
+        Ok(container) => when_ready(|| admit(driver, &key, &joined, &container))?,
         Err(error) => tracing::info!(%error, "a container's link stays down until Docker reports its labels"),
     }
-    let joined = Joined { netns: netns.clone(), routes: routes.clone(), bypasses_policy };
     driver.store.update_endpoint(&key, |endpoint| endpoint.joined = Some(joined))?;
     driver.wake();
 
@@ -84,7 +84,7 @@ pub(crate) fn leave(driver: &Driver, request: &EndpointRequest) -> Result<()> {
 }
 
 /// Whether the node enforces network policy. A daemon that does not say so is assumed to.
-pub(crate) fn uses_policy(driver: &Driver) -> Result<bool> {
+fn uses_policy(driver: &Driver) -> Result<bool> {
     Ok(driver.mesh.get::<StatusReport>("/v1/status")?.policy_controller.unwrap_or(true))
 }
 
@@ -121,11 +121,12 @@ pub(crate) fn identify(driver: &Driver, endpoint: &Endpoint, network: &Network) 
 }
 
 /// Leases the address in the container's name, and has `meshd` bring the link up once its policy rules exist. Idempotent.
-pub(crate) fn admit(driver: &Driver, key: &str, netns: &str, container: &Container) -> Result<()> {
+pub(crate) fn admit(driver: &Driver, key: &str, joined: &Joined, container: &Container) -> Result<()> {
     let endpoint = driver.store.endpoint(key)?;
     let network = driver.store.network(endpoint.gateway)?;
     pools::ensure(&driver.mesh, &network)?;
-    let lease = addresses::lease(driver, key, &network, endpoint.address, netns, &container.pod)?;
+    let Joined { netns, bypasses_policy, .. } = joined;
+    let lease = addresses::lease(driver, key, &network, endpoint.address, netns, &container.pod, *bypasses_policy)?;
     driver.store.update_endpoint(key, |endpoint| {
         endpoint.host_interface = Some(lease.host_interface.clone());
         endpoint.container = Some(container.clone());

@@ -51,17 +51,14 @@ struct Reconciler<'a> {
     settled: BTreeSet<String>,
     /// When the removal of each pool was first refused.
     refused_removals: BTreeMap<String, Instant>,
-    /// The endpoints whose policy bypass has been logged.
-    reported_bypasses: BTreeSet<String>,
     awaits_network: bool,
     failures: Vec<String>,
 }
 
 impl<'a> Reconciler<'a> {
     fn new(driver: &'a Driver) -> Self {
-        let (missing_before, missing, settled, awaits_network, failures) = Default::default();
-        let (refused_removals, reported_bypasses) = Default::default();
-        Self { driver, missing_before, missing, settled, refused_removals, reported_bypasses, awaits_network, failures }
+        let (missing_before, missing, settled, refused_removals, awaits_network, failures) = Default::default();
+        Self { driver, missing_before, missing, settled, refused_removals, awaits_network, failures }
     }
 
     /// Returns the failures.
@@ -74,7 +71,6 @@ impl<'a> Reconciler<'a> {
         let state = self.driver.store.read(State::clone);
         self.settled.retain(|id| state.networks.values().any(|network| network.id == *id));
         self.refused_removals.retain(|name, _| state.pool_removals.contains(name));
-        self.reported_bypasses.retain(|key| state.endpoints.contains_key(key));
         let is_unused = state.networks.is_empty() && state.replacements.is_empty();
         let polls_docker = !is_unused && !self.driver.engine.is_stopped();
         for id in state.replacements.keys().filter(|_| polls_docker) {
@@ -153,12 +149,9 @@ impl<'a> Reconciler<'a> {
             return if self.is_gone(key) { addresses::forget(self.driver, key, endpoint) } else { Ok(()) };
         };
         let Some(joined) = &endpoint.joined else { return Ok(()) };
-        // The controller was started after the container.
-        if joined.bypasses_policy && !self.reported_bypasses.contains(key) && endpoints::uses_policy(self.driver)? {
-            tracing::error!(container = name, "a container bypasses policy: {}", endpoints::POLICY_BYPASS);
-            self.reported_bypasses.insert(key.to_owned());
-        }
-        match lease.filter(|lease| lease.routed && lease.pod.name == name) {
+        // A lease that meshd recovered from its peers has lost its network.
+        let wanted = Some(addresses::lease_network(network, joined.bypasses_policy));
+        match lease.filter(|lease| lease.routed && lease.pod.name == name && lease.network.as_deref() == wanted) {
             Some(_) if endpoint.names.contains(name) => Ok(()),
             Some(lease) => names::publish(self.driver, key, lease),
             // The container is stopping, or the host has rebooted.
@@ -169,7 +162,7 @@ impl<'a> Reconciler<'a> {
                     endpoint.names.remove(name);
                 })?;
                 let container = endpoints::identify(self.driver, endpoint, network)?;
-                endpoints::admit(self.driver, key, &joined.netns, &container)?;
+                endpoints::admit(self.driver, key, joined, &container)?;
                 tracing::info!(container = name, network = details.name, "connected a container");
                 self.driver.wake();
                 Ok(())

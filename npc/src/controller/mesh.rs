@@ -24,6 +24,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to keep nodes that a restarted daemon has not rediscovered, so that their pods' connections survive.
 const MISSING_NODE_GRACE: Duration = Duration::from_secs(300);
 
+/// The network that `mesh-docker` names in the lease of a container whose published ports bypass policy.
+const POLICY_BYPASS_NETWORK: &str = "Docker (published ports)";
+
 /// Sends the full set of local pod links after every change.
 pub(super) fn watch_links(client: &Client, updates: &SyncSender<Update>) {
     let mut leases: BTreeMap<(String, String), Lease> = BTreeMap::new();
@@ -130,5 +133,11 @@ fn watch_stream<T: DeserializeOwned>(client: &Client, path: &str, mut each: impl
 fn linked(lease: &Lease) -> LinkedPod {
     let name = PodName::told(&lease.pod, &lease.sandbox);
     let key = PodKey { sandbox: lease.sandbox.clone(), interface: lease.interface.clone() };
-    LinkedPod { key, name, addresses: lease.addresses.iter().copied().collect(), from_runtime: lease.network.is_some() }
+    LinkedPod {
+        key,
+        name,
+        addresses: lease.addresses.iter().copied().collect(),
+        from_runtime: lease.network.is_some(),
+        bypasses_policy: lease.network.as_deref() == Some(POLICY_BYPASS_NETWORK),
+    }
 }

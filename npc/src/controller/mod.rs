@@ -93,6 +93,8 @@ struct LinkedPod {
     addresses: BTreeSet<IpAddr>,
     /// Attached by a container runtime, not manually.
     from_runtime: bool,
+    /// A Docker container with a second interface, to which the rules do not apply.
+    bypasses_policy: bool,
 }
 
 /// State shared between the main thread and the API handlers.
@@ -401,7 +403,7 @@ mod tests {
         state.sources.put(Source::Cluster, Object::Pod(name.clone(), Some(Pod::default())));
         state.links.insert(
             "mw1".to_owned(),
-            LinkedPod { key, name: name.clone(), addresses: addresses(2), from_runtime: true },
+            LinkedPod { key, name: name.clone(), addresses: addresses(2), from_runtime: true, bypasses_policy: false },
         );
         state.installed = Arc::new(compile(state.sources.world(), &[("mw1".to_owned(), name.clone())].into()));
         assert!(state.ready_links().is_empty());

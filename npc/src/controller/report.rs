@@ -14,6 +14,9 @@ use meshwork_sys::netlink::firewall_counters;
 use super::State;
 use super::discovery::THIRD_PARTY_TOPIC;
 
+/// How many containers a fault names.
+const MAX_NAMED_CONTAINERS: usize = 5;
+
 /// Packets by the name of their counter.
 type Counters = BTreeMap<String, u64>;
 
@@ -72,7 +75,25 @@ fn faults(state: &State) -> impl Iterator<Item = String> {
             "cluster {cluster}: labels of {pods} pods have not been received; rules that select on those labels deny their traffic"
         )
     });
-    input_faults(state).chain(unlinked).chain(doubted.collect::<Vec<_>>())
+    input_faults(state).chain(unlinked).chain(docker_bypass(state)).chain(doubted.collect::<Vec<_>>())
+}
+
+/// Names the containers that published ports before this controller first started. `mesh-docker` refuses later ones.
+fn docker_bypass(state: &State) -> Option<String> {
+    let bypassing = state.links.values().filter(|pod| pod.bypasses_policy);
+    let mut names: Vec<String> = bypassing.map(|pod| pod.name.to_string()).collect();
+    names.sort();
+    if names.len() > MAX_NAMED_CONTAINERS {
+        let others = names.split_off(MAX_NAMED_CONTAINERS).len();
+        names.push(format!("and {others} more"));
+    }
+    (!names.is_empty()).then(|| {
+        format!(
+            "Docker container {}: published ports and outbound traffic use docker_gwbridge, where policy does not apply; \
+             run it without --publish, or create its network again with --opt allow-policy-bypass=true",
+            names.join(", ")
+        )
+    })
 }
 
 /// Problems with files and with the API server's objects.
@@ -81,7 +102,7 @@ pub(super) fn input_faults(state: &State) -> impl Iterator<Item = String> {
     state.file_faults.iter().map(ToString::to_string).chain(sources)
 }
 
-/// The first error of the kernel, the watches, a source or a file, in that order. Warnings do not count.
+/// The first error of the kernel, the watches, a source, a file or a container, in that order. Warnings do not count.
 pub(super) fn first_error(state: &State) -> Option<String> {
     let sources = state.source_faults.iter().filter(|(topic, _)| **topic != THIRD_PARTY_TOPIC);
     let files = state.file_faults.iter().filter(|fault| fault.severity == Severity::Error).map(ToString::to_string);
@@ -94,6 +115,7 @@ pub(super) fn first_error(state: &State) -> Option<String> {
         .cloned()
         .chain(files)
         .next()
+        .or_else(|| docker_bypass(state))
 }
 
 /// Pods of this node that a policy selects.

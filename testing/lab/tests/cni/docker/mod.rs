@@ -8,7 +8,7 @@ use std::fs;
 
 use meshwork_lab::{Host, Running};
 
-use self::machine::{boot_both, lab};
+use self::machine::{Machine, boot_both, lab};
 use crate::support::wait_until;
 
 /// Containers of the network `shop` with the label `egress=none` cannot open connections.
@@ -80,4 +80,27 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
     two.sh("docker rm --force client denied isolated");
     one.wait_for_leases(&[]);
     two.wait_for_leases(&[]);
+    check_ports_published_before_the_controller(&one);
+}
+
+/// The machine has the network `shop` and no policy controller yet.
+fn check_ports_published_before_the_controller(machine: &Machine<'_>) {
+    machine.sh("docker network create -d meshwork --ipam-driver meshwork --opt allow-policy-bypass=true other");
+    machine.sh("serve --name early --network shop --publish 8080:80");
+    machine.sh("serve --name exempt --network other --publish 8081:80");
+    machine.wait_for_leases(&["early", "exempt"]);
+    machine.wait_for("meshctl status");
+
+    // The report must not depend on the driver.
+    machine.sh("stop mesh-docker KILL");
+    let _controller = enforce_policy(machine.host);
+    let status = machine.wait_for("meshctl status >status || [ $? = 1 ] && cat status && grep -q shop/early status");
+    for part in ["docker_gwbridge", "without --publish", "allow-policy-bypass=true"] {
+        assert!(status.contains(part) && !status.contains("exempt"), "{status}");
+    }
+    assert_eq!(machine.sh("meshctl status >/dev/null || echo $?"), "1");
+
+    machine.sh("start mesh-docker; docker rm --force early");
+    machine.wait_for("meshctl status");
+    machine.wait_for_leases(&["exempt"]);
 }
