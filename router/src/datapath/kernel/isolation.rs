@@ -60,12 +60,13 @@ pub(super) fn append(script: &mut String, overlay: &Overlay, isolation: &Isolati
     line(script, &format!("add counter {TABLE} {COUNTER}"));
     line(script, &format!("add chain {TABLE} {DISPATCH} {{ type filter hook postrouting priority 80; }}"));
     line(script, &format!("flush chain {TABLE} {DISPATCH}"));
-    // Addresses on the bridge belong to no pool, so only published ports may connect it with the mesh.
+    // Addresses on the bridge belong to no pool, so only its published ports may connect it with the mesh. DNAT in the other
+    // direction is a Service or a host port, whose backend may be in any pool.
     for (ip, family, _) in FAMILIES {
-        for (interface, address) in [("iifname", "daddr"), ("oifname", "saddr")] {
-            let crossing = format!("{interface} {DOCKER_BRIDGE:?} {ip} {address} @overlay{family}");
-            let unpublished = "ct direction original ct status & dnat == 0";
-            rule(script, DISPATCH, &format!("{crossing} {unpublished} counter name {COUNTER} drop"));
+        let into_mesh = format!("iifname {DOCKER_BRIDGE:?} {ip} daddr @overlay{family}");
+        let unpublished = format!("oifname {DOCKER_BRIDGE:?} {ip} saddr @overlay{family} ct status & dnat == 0");
+        for crossing in [into_mesh, unpublished] {
+            rule(script, DISPATCH, &format!("{crossing} ct direction original counter name {COUNTER} drop"));
         }
     }
     for (id, pool) in &isolation.pools {

@@ -97,7 +97,7 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
         assert_eq!(far.sh(&format!("socat -u TCP:{near_host}:8080 -")), format!("hello {far_host}"));
         let outbound = far.sh(&format!("docker exec client socat -u TCP:{near_host}:8080 -"));
         assert_eq!(outbound, format!("hello {far_host}"), "outbound traffic is masqueraded");
-        check_bridge_isolation(near);
+        check_bridge_isolation(near, far);
 
         near.sh("docker exec -d web socat -u UDP-RECV:5000,ip-add-membership=239.1.2.3:0.0.0.0 CREATE:/tmp/received");
         let send = "docker exec client sh -c 'echo multicast | socat -u - UDP-SENDTO:239.1.2.3:5000'";
@@ -143,7 +143,7 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
 }
 
 /// The container `web` is on an isolated network and publishes its port 80 as 8080.
-fn check_bridge_isolation(machine: &Machine<'_>) {
+fn check_bridge_isolation(machine: &Machine<'_>, other: &Machine<'_>) {
     for network in ["open1", "open2"] {
         machine.sh(&format!("docker network create -d meshwork --ipam-driver meshwork --opt isolated=false {network}"));
     }
@@ -159,6 +159,21 @@ fn check_bridge_isolation(machine: &Machine<'_>) {
     let host = machine.host.underlay()[0];
     machine.wait_for(&format!("docker exec plain socat -u TCP:{host}:8080,connect-timeout=5 - | grep hello"));
     machine.fails(&format!("docker exec plain {}", probe(&bridged)));
+
+    // An exported service in another pool.
+    machine.sh(&format!("meshctl service export plain.open 80:80 --address {plain}"));
+    let service = machine.wait_for(r"meshctl services | grep -oP '^plain.open +\K240[0-9.]+'");
+    machine.wait_for(&format!("docker exec plain {}", fetch(&service)));
+    machine.fails(&format!("docker exec web {}", probe(&service)));
+    machine.sh("meshctl service unexport plain.open");
+
+    // A host port in another pool, translated as portmap and kube-proxy do it.
+    let dnat = format!("PREROUTING -t nat -d {host} -p tcp --dport 8082 -j DNAT --to {plain}:80");
+    machine.sh(&format!("iptables -I {dnat}"));
+    other.wait_for(&format!("socat -u TCP:{host}:8082,connect-timeout=5 - | grep hello"));
+    let blocked = machine.fails(&format!("docker exec web socat -u TCP:{host}:8082,connect-timeout=3 -"));
+    assert!(blocked.contains("timed out"), "{blocked}");
+    machine.sh(&format!("iptables -D {dnat}"));
     machine.sh("meshctl hide; docker rm --force public plain");
 }
 
