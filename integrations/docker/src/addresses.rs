@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use ipnet::Ipv4Net;
+use meshwork_api::client::ClientError;
 use meshwork_api::dns::INTERNAL_NETWORK;
 use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, PodIdentity};
 
@@ -70,14 +71,29 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
         if let Some(address) = requested {
             release_stale(driver, address)?;
         }
-        let reserve = |address| reserve(driver, &key, &network, address);
-        previous.and_then(|address| reserve(Some(address)).ok()).map_or_else(|| reserve(requested), Ok)
+        if let Some(address) = previous {
+            // meshd may have been down when the container stopped.
+            release_leaked(driver)?;
+            match reserve(driver, &key, &network, Some(address)) {
+                Err(error) if !is_unreachable(&error) => tracing::info!(%error, "a container gets a new address"),
+                reserved => return reserved,
+            }
+        }
+        reserve(driver, &key, &network, requested)
     });
+    if let Ok(address) = &reserved {
+        lock(&driver.released).retain(|old| old.address != *address);
+    }
     match reserved {
         Ok(address) => driver.store.update_endpoint(&key, |endpoint| endpoint.address = Some(address))?,
         Err(_) => driver.store.update(|state| drop(state.endpoints.remove(&key)))?,
     }
     reserved.map(Ipv4Net::from)
+}
+
+/// Any answer of `meshd`, even a temporary refusal, may concern only the address that was asked for.
+fn is_unreachable(error: &Error) -> bool {
+    matches!(error, Error::Mesh(ClientError::Unreachable { .. }))
 }
 
 pub(crate) fn release(driver: &Driver, request: &AddressRequest) -> Result<()> {
@@ -146,12 +162,12 @@ pub(crate) fn lease_network(network: &Network, bypasses_policy: bool) -> &'stati
     }
 }
 
-/// Retries while `meshd` is starting.
+/// Retries while `meshd` is starting or an address is being released.
 pub(crate) fn when_ready<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         match attempt().map_err(Error::classify) {
-            Err(Error::NotReady(_)) if Instant::now() < deadline => thread::sleep(READY_POLL_INTERVAL),
+            Err(error) if error.is_temporary() && Instant::now() < deadline => thread::sleep(READY_POLL_INTERVAL),
             result => return result,
         }
     }
@@ -201,11 +217,15 @@ fn release_lease(driver: &Driver, key: &str, interface: Option<&str>) -> Result<
 
 /// Frees an address whose release was missed, because the host crashed or a daemon was down.
 fn release_stale(driver: &Driver, address: Ipv4Addr) -> Result<()> {
-    let holder = driver.store.find_endpoint(|endpoint| endpoint.address == Some(address) && endpoint.joined.is_some());
-    if let Some((key, endpoint)) = holder
-        && !link::exists(&key, &endpoint)?
-    {
-        forget(driver, &key, &endpoint)?;
+    if let Some((key, endpoint)) = driver.store.find_endpoint(|endpoint| endpoint.address == Some(address)) {
+        // dockerd deletes its record of an endpoint before it releases the address, and may exit in between. A release that
+        // is merely late would remove the address's next endpoint, so this one must not be forgotten yet.
+        if endpoint.joined.is_none() {
+            return Err(Error::AddressPending(address));
+        }
+        if !link::exists(&key, &endpoint)? {
+            forget(driver, &key, &endpoint)?;
+        }
     }
     release_leaked(driver).map(drop)
 }
@@ -223,9 +243,8 @@ fn previous_address(driver: &Driver, gateway: Ipv4Addr) -> Option<Ipv4Addr> {
     let with =
         |state| Vec::from_iter(candidates.iter().zip(&locks).filter(|(_, is)| **is == state).map(|(old, _)| old));
     let (removed, locked) = (with(None), with(Some(true)));
-    let starting = locked.first().copied().filter(|_| locked.len() == 1);
-    lock(&driver.released).retain(|old| !removed.contains(&old) && Some(old) != starting);
-    starting.map(|old| old.address)
+    lock(&driver.released).retain(|old| !removed.contains(&old));
+    locked.first().filter(|_| locked.len() == 1).map(|old| old.address)
 }
 
 fn parse_address(text: &str) -> Result<Option<Ipv4Addr>> {

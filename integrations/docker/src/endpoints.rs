@@ -57,7 +57,10 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
     });
     let joined = Joined { netns: netns.clone(), routes: routes.clone(), bypasses_policy };
     match identify(driver, &endpoint, &network) {
-        Ok(container) => when_ready(|| admit(driver, &key, &joined, &container))?,
+        Ok(container) => {
+            let lease = when_ready(|| admit(driver, &key, &joined, &container))?;
+            names::publish_early(driver, &endpoint, &container, &lease);
+        }
         Err(error) => tracing::info!(%error, "a container's link stays down until Docker reports its labels"),
     }
     driver.store.update_endpoint(&key, |endpoint| endpoint.joined = Some(joined))?;
@@ -121,7 +124,7 @@ pub(crate) fn identify(driver: &Driver, endpoint: &Endpoint, network: &Network) 
 }
 
 /// Leases the address in the container's name, and has `meshd` bring the link up once its policy rules exist. Idempotent.
-pub(crate) fn admit(driver: &Driver, key: &str, joined: &Joined, container: &Container) -> Result<()> {
+pub(crate) fn admit(driver: &Driver, key: &str, joined: &Joined, container: &Container) -> Result<Lease> {
     let endpoint = driver.store.endpoint(key)?;
     let network = driver.store.network(endpoint.gateway)?;
     pools::ensure(&driver.mesh, &network)?;
@@ -134,6 +137,5 @@ pub(crate) fn admit(driver: &Driver, key: &str, joined: &Joined, container: &Con
     link::rename(key, &lease.host_interface)?;
     let name = LeaseName { sandbox: key.to_owned(), interface: Some(lease.interface.clone()) };
     driver.mesh.post::<_, Lease>("/v1/pods/confirm", &name)?;
-    names::publish_early(driver, &endpoint, container, &lease);
-    Ok(())
+    Ok(lease)
 }

@@ -1,6 +1,7 @@
 //! Errors of the driver. Docker shows their text to the user.
 
 use std::io;
+use std::net::Ipv4Addr;
 
 use meshwork_api::client::ClientError;
 use meshwork_attach::AttachError;
@@ -23,6 +24,9 @@ pub enum Error {
     /// `meshd` or its policy controller is still starting.
     #[error("{NOT_READY}: {0}")]
     NotReady(ClientError),
+    /// An endpoint without a running container has the requested address. If Docker has lost it, reconciliation removes it.
+    #[error("{NOT_READY}: {0} is held for a container that is starting or has stopped; try again in a minute")]
+    AddressPending(Ipv4Addr),
     /// A container runtime is unreachable or rejected a request.
     #[error("cannot {what}: {why}")]
     Runtime {
@@ -61,6 +65,11 @@ impl Error {
             Self::Mesh(error) if is_transient(&error) => Self::NotReady(error),
             other => other,
         }
+    }
+
+    /// Whether a classified failure ends by itself.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(self, Self::NotReady(_) | Self::AddressPending(_))
     }
 }
 

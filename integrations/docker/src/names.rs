@@ -33,6 +33,9 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Publishes what is known before the container runs. After a failure, [`publish`] tries again.
+///
+/// Only for calls from Docker. At other times, the edit of `resolv.conf` could race with Docker's own, and leave the container
+/// without the embedded DNS server.
 pub(crate) fn publish_early(driver: &Driver, endpoint: &Endpoint, container: &Container, lease: &Lease) {
     let Some(domain) = lease.resolver.search.first() else { return };
     let configured = configure_resolver(driver, endpoint, container, lease, domain);

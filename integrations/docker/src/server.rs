@@ -31,7 +31,7 @@ async fn handle(
         Ok(None) => failure(StatusCode::NOT_FOUND, format!("mesh-docker does not implement {method}")),
         Err(error) => {
             tracing::warn!(method, %error, "a call from Docker failed");
-            if matches!(error, Error::NotReady(_)) {
+            if error.is_temporary() {
                 driver.note_failed_start();
             }
             driver.wake();

@@ -56,11 +56,21 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
     restart("docker restart web", "a container restart");
     assert_eq!(near.address("web", "shop"), address);
     near.host.restart().unwrap();
-    restart("docker restart fixed", "a restart of meshd");
+    // If meshd takes longer than a start waits for it, the driver starts the container later.
+    let refused = "docker inspect -f '{{.State.Error}}' fixed | grep 'not ready'";
+    restart(&format!("docker restart fixed || {refused}"), "a restart of meshd");
     restart("stop mesh-docker KILL; start mesh-docker; docker restart web", "a crash of the driver");
     assert_eq!(near.address("web", "shop"), address);
     restart("stop dockerd TERM; start_dockerd", "a restart of dockerd");
     restart("stop dockerd KILL; rm -f /run/docker.pid; start_dockerd", "a crash of dockerd");
+
+    // meshd misses the release, so the old lease may still hold the address.
+    let before = near.address("web", "shop");
+    near.host.kill().unwrap();
+    near.sh("docker stop web");
+    near.host.start().unwrap();
+    restart("docker start web || docker inspect -f '{{.State.Error}}' web | grep 'not ready'", "a stop without meshd");
+    assert_eq!(near.address("web", "shop"), before);
 
     near.sh("serve --name brief --network shop");
     near.host.kill().unwrap();
@@ -82,6 +92,21 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
     assert!(clients.contains(&address) && !clients.lines().any(|client| client == "10.40.0.11"), "{clients}");
     near.sh("docker rm --force web fixed denied");
     near.wait_for_leases(&[]);
+}
+
+#[test]
+#[ignore = "waits until the driver forgets an endpoint"]
+fn a_container_gets_a_fixed_address_that_docker_never_released() {
+    let lab = lab("dockerlost");
+    let [_, near] = boot_both(&lab);
+    near.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.40.0.0/24 shop");
+    // What a dockerd leaves that exits while it removes an endpoint: an address that only the driver knows.
+    let request = format!(r#"{{"PoolID":"169.254.2.1","Address":"{FIXED}"}}"#);
+    let plugin = "--unix-socket /run/docker/plugins/meshwork.sock http://plugin/IpamDriver.RequestAddress";
+    near.sh(&format!("curl --fail --silent --data '{request}' {plugin}"));
+    near.sh(&format!("serve --name fixed --restart always --network shop --ip {FIXED} || docker inspect fixed"));
+    near.wait_for_leases(&["fixed"]);
+    near.wait_for(&format!("run --rm --network shop base {}", fetch(FIXED)));
 }
 
 #[test]
