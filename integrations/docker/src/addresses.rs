@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
 use ipnet::Ipv4Net;
-use meshwork_api::client::ClientError;
 use meshwork_api::dns::INTERNAL_NETWORK;
 use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, PodIdentity};
 
@@ -74,8 +73,8 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
         if let Some(address) = previous {
             // meshd may have been down when the container stopped.
             release_leaked(driver)?;
-            match reserve(driver, &key, &network, Some(address)) {
-                Err(error) if !is_unreachable(&error) => tracing::info!(%error, "a container gets a new address"),
+            match reserve(driver, &key, &network, Some(address)).map_err(Error::classify) {
+                Err(error) if !error.is_temporary() => tracing::info!(%error, "a container gets a new address"),
                 reserved => return reserved,
             }
         }
@@ -89,11 +88,6 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
         Err(_) => driver.store.update(|state| drop(state.endpoints.remove(&key)))?,
     }
     reserved.map(Ipv4Net::from)
-}
-
-/// Any answer of `meshd`, even a temporary refusal, may concern only the address that was asked for.
-fn is_unreachable(error: &Error) -> bool {
-    matches!(error, Error::Mesh(ClientError::Unreachable { .. }))
 }
 
 pub(crate) fn release(driver: &Driver, request: &AddressRequest) -> Result<()> {
