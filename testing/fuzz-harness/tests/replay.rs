@@ -82,6 +82,8 @@ targets!(
     policies,
     cni,
     container_resolver,
+    migration_options,
+    migration_rules,
     requests,
     answers,
     settings,

@@ -2,10 +2,9 @@
 //!
 //! - [`gate`]: decides which pod network the runtime uses while both are installed
 //! - [`probe`]: checks that pods on the two networks reach each other
-//! - [`remove`]: deletes what the old network left on the node, with the firewall rules that [`iptables`] selects
+//! - [`remove`]: deletes what the old network left on the node
 
 pub(crate) mod gate;
-mod iptables;
 pub(crate) mod probe;
 pub(crate) mod remove;
 
@@ -13,6 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
+use meshwork_migration::Kind;
 
 /// A pod network that Meshwork can replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -22,6 +22,13 @@ pub(crate) enum OldCni {
 }
 
 impl OldCni {
+    fn kind(self) -> Kind {
+        match self {
+            Self::Flannel => Kind::Flannel,
+            Self::Weave => Kind::Weave,
+        }
+    }
+
     /// Whether a CNI configuration file has this network's plugin as its main one.
     fn owns(self, config: &Path) -> bool {
         let plugin = match self {

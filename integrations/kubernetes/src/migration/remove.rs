@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use ipnet::IpNet;
+use meshwork_migration::iptables::Selection;
 use meshwork_sys::netlink::{self, Link, Netlink, RouteFilter, RouteKind, TableFamily};
 use meshwork_sys::nft;
 use serde_json::Value;
 
-use super::iptables::Selection;
 use super::{OldCni, configs, entries, file_name};
 use crate::error::ClusterError;
 use crate::files::remove;
@@ -66,7 +66,7 @@ fn network_name(text: &str) -> Result<String, &'static str> {
 }
 
 pub(crate) fn run(args: &RemoveArgs) -> Result<(), ClusterError> {
-    remove_rules(Selection { network: &args.network, cni: args.cni })?;
+    remove_rules(Selection { network: &args.network, cni: args.cni.map(OldCni::kind) })?;
     let Some(cni) = args.cni else { return Ok(()) };
     match cni {
         OldCni::Flannel => remove_flannel_tables()?,

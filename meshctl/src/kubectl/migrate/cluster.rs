@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
+use meshwork_migration::{ObjectName, OldNetwork, detect};
 use serde_json::Value;
 
 use super::super::{CHECK_INTERVAL, Invocation, LIST_TIMEOUT, SELECTOR};
-use super::source::{self, ObjectName, OldNetwork};
 use super::{items, text};
 use crate::progress::Progress;
 use crate::subprocess;
@@ -114,7 +114,8 @@ impl Cluster<'_> {
     }
 
     pub(super) fn old_network(&self) -> anyhow::Result<OldNetwork> {
-        source::detect(&self.list(&["daemonsets", "-A"])?, &|namespace, name| self.get("configmap", namespace, name))
+        let daemon_sets = self.list(&["daemonsets", "-A"])?;
+        Ok(detect(&daemon_sets, &|namespace, name| Ok(self.get("configmap", namespace, name)?))?)
     }
 
     pub(super) fn installed(&self) -> anyhow::Result<Option<Installed>> {

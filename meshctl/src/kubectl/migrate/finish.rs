@@ -1,6 +1,7 @@
 //! Deletes the old network. A ConfigMap keeps its description from the first deletion to the last, so the step can resume.
 
 use anyhow::{Context as _, bail};
+use meshwork_migration::{Kind, OldNetwork};
 use meshwork_pod_network::MIGRATED_LABEL;
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use super::cluster::{Cluster, Installed, SETTINGS};
 use super::helpers::Helpers;
 use super::plan::{MIGRATE_FROM, check_linux_only, check_node_addresses, join};
 use super::progress::{Network, NodeProgress, pending};
-use super::source::{Kind, OldNetwork};
 use super::{HELPER_NAME, items, say, text};
 use crate::output::text_to_stdout;
 use crate::table::variant_name;

@@ -2,28 +2,26 @@
 //!
 //! Both networks run on every node until the end. A Node label tells our sidecar which one new pods join.
 //!
-//! - [`source`], [`weave`], [`flannel`]: read the old installation
+//! - [`meshwork_migration`]: reads the old installation
 //! - [`plan`], [`policies`], [`progress`]: decide what to do, without I/O
 //! - [`node`], [`finish`]: do it, through [`cluster`] and the pods of [`helpers`]
 
 mod cluster;
 mod finish;
-mod flannel;
 mod helpers;
 mod node;
 mod plan;
 mod policies;
 mod progress;
-mod source;
 #[cfg(test)]
 mod tests;
-mod weave;
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
+use meshwork_migration::{items, text};
 use meshwork_pod_network::{CONFIG_MAPS, SYSTEM_NAMESPACE};
 use serde_json::Value;
 
@@ -194,12 +192,4 @@ fn move_nodes(
 /// Reports a completed step.
 fn say(subject: &str, step: &str) -> anyhow::Result<()> {
     text_to_stdout(&format!("{subject}: {}\n", sanitize(step)))
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail};
+use meshwork_migration::{ObjectName, OldNetwork};
 use serde_json::{Value, json};
 
 use super::super::install::rolled_out;
@@ -10,7 +11,6 @@ use super::super::{SELECTOR, is_ready};
 use super::cluster::Cluster;
 use super::helpers::{self, Helpers};
 use super::progress::{self, Network, NodeProgress, controller, has_local_data, is_helper};
-use super::source::{ObjectName, OldNetwork};
 use super::{MoveArguments, say, text};
 
 /// The `name` in our CNI configuration.

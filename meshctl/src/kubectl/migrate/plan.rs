@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
+use meshwork_migration::{Kind, ObjectName, OldNetwork, Setting};
 use meshwork_pod_network::ClusterNetworks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::policies::{admits_moved_pods, blocks_moved_pods};
 use super::progress::{Network, NodeProgress, controller, has_local_data, is_helper};
-use super::source::{Kind, ObjectName, OldNetwork, Setting};
 use super::{items, text};
 use crate::table::columns;
 use crate::units::{count, sanitize};

@@ -2,10 +2,10 @@
 
 use anyhow::bail;
 use ipnet::IpNet;
+use meshwork_migration::ObjectName;
 use serde_json::Value;
 
 use super::plan::join;
-use super::source::ObjectName;
 use super::{items, text};
 
 struct Block {

@@ -1,12 +1,12 @@
 //! The DaemonSets here follow the structure of the upstream manifests and charts.
 
 use ipnet::IpNet;
+use meshwork_migration::{Kind, OldNetwork, detect};
 use serde_json::{Value, json};
 
 use super::plan::{Plan, Snapshot};
 use super::policies::{blocks_moved_pods, check_exceptions};
 use super::progress::{Network, NodeProgress, has_local_data, pending};
-use super::source::{Kind, OldNetwork, detect};
 
 const SECRET: &str = "hunter2";
 

@@ -13,6 +13,7 @@ mod kernel;
 mod keys;
 mod links;
 mod manifests;
+mod migration;
 mod names;
 mod records;
 mod ring;
@@ -41,6 +42,9 @@ const DNS_CACHE_KB: u64 = 8 << 10;
 
 /// YAML aliases may expand to 32 MiB, and a document with errors is parsed again to find their lines.
 const ALIASES_KB: u64 = 128 << 10;
+
+/// References to variables may expand to 64 KiB per container, and each option of a few bytes becomes a row of the plan.
+const OPTIONS_KB: u64 = 32 << 10;
 
 const fn bound(fixed_kb: u64, per_byte: u64, longest: usize, dearness: u64) -> Bound {
     Bound { fixed: fixed_kb << 10, per_byte, longest, dearness }
@@ -100,6 +104,18 @@ pub const TARGETS: &[Target] = &[
     Target { name: "policies", run: manifests::edits, seeds: manifests::edit_seeds, bound: bound(2048, JSON, 25, 80) },
     Target { name: "cni", run: cni::run, seeds: cni::seeds, bound: bound(256, JSON, 8000, 4) },
     Target { name: "container_resolver", run: docker::run, seeds: docker::seeds, bound: bound(64, FRAME, 4000, 2) },
+    Target {
+        name: "migration_options",
+        run: migration::options,
+        seeds: migration::option_seeds,
+        bound: bound(OPTIONS_KB, JSON, 4000, 10),
+    },
+    Target {
+        name: "migration_rules",
+        run: migration::rules,
+        seeds: migration::rule_seeds,
+        bound: bound(64, FRAME, 4000, 2),
+    },
     Target { name: "requests", run: api::requests, seeds: api::request_seeds, bound: bound(4096, JSON, 8000, 2) },
     Target { name: "answers", run: api::answers, seeds: api::answer_seeds, bound: bound(64, JSON, 8000, 2) },
     Target { name: "settings", run: settings::run, seeds: settings::seeds, bound: bound(4096, JSON, 4000, 8) },

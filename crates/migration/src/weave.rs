@@ -1,11 +1,14 @@
-//! Translates the settings of Weave Net's DaemonSet. No I/O.
+//! Translates the settings of Weave Net's DaemonSet.
 
-use anyhow::Context as _;
+use std::collections::BTreeMap;
+
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::source::{ConfigMaps, Container, Kind, OldNetwork, Setting, containers, image, options};
-use super::text;
+use crate::container::{Container, is_false, options};
+use crate::error::{Error, Result};
+use crate::source::{ConfigMaps, Kind, OldNetwork, Setting, containers, image};
+use crate::text;
 
 const DEFAULT_RANGE: &str = "10.32.0.0/12";
 
@@ -32,13 +35,14 @@ struct Given {
     value: String,
 }
 
-pub(super) fn read(daemon_set: &Value, router: &Container, config_maps: ConfigMaps<'_>) -> anyhow::Result<OldNetwork> {
+pub(crate) fn read(daemon_set: &Value, router: &Container, config_maps: ConfigMaps<'_>) -> Result<OldNetwork> {
     let given = given(router)?;
-    let last = |option: &str| given.iter().rfind(|given| given.option == option);
-    let range = last("ipalloc-range").map_or(DEFAULT_RANGE, |given| given.value.as_str());
-    let range = range.parse::<IpNet>().with_context(|| format!("IPALLOC_RANGE {range:?} is not a CIDR"))?.trunc();
-    let encrypted = last("password").is_some();
     // A later setting overrides an earlier one.
+    let by_option: BTreeMap<&str, &Given> = given.iter().map(|given| (given.option.as_str(), given)).collect();
+    let last = |option: &str| by_option.get(option).copied();
+    let range = last("ipalloc-range").map_or(DEFAULT_RANGE, |given| given.value.as_str());
+    let range = range.parse::<IpNet>().map_err(|_| Error::NotCidr("IPALLOC_RANGE", range.to_owned()))?.trunc();
+    let encrypted = last("password").is_some();
     let effective = given.iter().filter(|one| last(&one.option).is_some_and(|last| std::ptr::eq(last, *one)));
     let mut settings: Vec<Setting> = effective.filter_map(|given| translate(given, encrypted, router)).collect();
     if router.variables.contains_key("EXTRA_ARGS") && router.variable("EXTRA_ARGS").is_err() {
@@ -56,7 +60,7 @@ pub(super) fn read(daemon_set: &Value, router: &Container, config_maps: ConfigMa
         let controller = Container::read(spec, text(&daemon_set["metadata"]["namespace"]), config_maps)?;
         let words = extra_args(&controller).chain(controller.words.iter().map(String::as_str));
         settings.extend(options(words).into_iter().map(|(name, value)| match (name.as_str(), value.as_str()) {
-            ("allow-mcast", "false") => {
+            ("allow-mcast", value) if is_false(value) => {
                 Setting::new("weave-npc --allow-mcast=false", "").with_variable("MULTICAST", "off")
             }
             _ => Setting::unknown(format!("weave-npc --{name}")),
@@ -80,10 +84,12 @@ fn extra_args(container: &Container) -> impl Iterator<Item = &str> {
 }
 
 /// In the order in which the launch script passes them. It always passes a range, which hides one in `EXTRA_ARGS`.
-fn given(router: &Container) -> anyhow::Result<Vec<Given>> {
+fn given(router: &Container) -> Result<Vec<Given>> {
     let of_option = |(option, value): (String, String)| Given { name: format!("--{option}"), option, value };
+    // The router treats an empty password as none.
+    let is_set = |(option, value): &(String, String)| option != "password" || !value.is_empty();
     let extra = options(extra_args(router)).into_iter().filter(|(option, _)| option != "ipalloc-range");
-    let mut given: Vec<Given> = extra.map(of_option).collect();
+    let mut given: Vec<Given> = extra.filter(is_set).map(of_option).collect();
     router.variable("IPALLOC_RANGE")?;
     for (name, value) in router.variables.iter().filter(|(name, _)| !INTERNAL.contains(&name.as_str())) {
         let option =
@@ -91,7 +97,7 @@ fn given(router: &Container) -> anyhow::Result<Vec<Given>> {
         let value = value.as_deref().unwrap_or_default().trim().to_owned();
         given.push(Given { name: name.clone(), option: option.to_owned(), value });
     }
-    given.extend(options(router.words.iter().map(String::as_str)).into_iter().map(of_option));
+    given.extend(options(router.words.iter().map(String::as_str)).into_iter().filter(is_set).map(of_option));
     Ok(given)
 }
 
@@ -118,7 +124,7 @@ fn translate(Given { name, option, value }: &Given, encrypted: bool, router: &Co
         },
         "metrics-addr" => note("the metrics have other names")
             .with("metrics.exposed", !value.starts_with("127.") && !value.starts_with("localhost")),
-        "no-masq-local" if value == "0" || value == "false" => {
+        "no-masq-local" if is_false(value) => {
             note("no equivalent: externalTrafficPolicy Local always keeps the client's address")
         }
         "no-masq-local" => note("always on"),

@@ -1,25 +1,29 @@
-//! Translates the settings of flannel's DaemonSet and ConfigMap. No I/O.
+//! Translates the settings of flannel's DaemonSet and ConfigMap.
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail};
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::source::{ConfigMaps, Container, Kind, OldNetwork, Setting, containers, options};
-use super::{items, text};
+use crate::container::{Container, is_false, options};
+use crate::error::{Error, Result};
+use crate::source::{ConfigMaps, Kind, OldNetwork, Setting, containers};
+use crate::{items, text};
 
 const DEFAULT_CONFIG_PATH: &str = "/etc/kube-flannel/net-conf.json";
+
+/// The ConfigMap's key for the CNI configuration.
+const CNI_KEY: &str = "cni-conf.json";
 
 /// What Meshwork's encapsulation takes from the underlay's MTU, which is what flannel's `MTU` states.
 const OVERHEAD_BYTES: u64 = 100;
 
-pub(super) fn read(
+pub(crate) fn read(
     daemon_set: &Value,
     spec: &Value,
     flanneld: &Container,
     config_maps: ConfigMaps<'_>,
-) -> anyhow::Result<OldNetwork> {
+) -> Result<OldNetwork> {
     // Every option is also a variable, and options take precedence.
     let variables = flanneld.variables.iter().filter_map(|(name, value)| {
         Some((
@@ -28,19 +32,21 @@ pub(super) fn read(
         ))
     });
     let given: BTreeMap<String, String> = variables.chain(options(flanneld.words.iter().map(String::as_str))).collect();
-    let is_on = |option: &str| given.get(option).is_some_and(|value| value != "false" && value != "0");
+    let is_on = |option: &str| given.get(option).is_some_and(|value| !is_false(value));
     if !is_on("kube-subnet-mgr") {
-        bail!("flanneld keeps its configuration in etcd; only installations with --kube-subnet-mgr can be migrated");
+        return Err(Error::Etcd);
     }
     let path = given.get("net-config-path").map_or(DEFAULT_CONFIG_PATH, String::as_str);
-    let (map, key) =
-        mounted(daemon_set, spec, path).with_context(|| format!("{path} is not mounted from a ConfigMap"))?;
+    let (map, key) = mounted(daemon_set, spec, path).ok_or_else(|| Error::NotMounted(path.to_owned()))?;
     let data = &config_maps(text(&daemon_set["metadata"]["namespace"]), map)?["data"];
-    let config: Value = serde_json::from_str(text(&data[key]))
-        .with_context(|| format!("key {key} of ConfigMap {map} is missing or not JSON; restore it"))?;
+    let parse = |key: &str| {
+        serde_json::from_str::<Value>(text(&data[key]))
+            .map_err(|why| Error::NotJson(key.to_owned(), map.to_owned(), why))
+    };
+    let config = parse(key)?;
     let backend = field(&config, "Backend");
-    let kind = field(backend, "Type").as_str().unwrap_or("udp");
-    let encrypted = matches!(kind, "wireguard" | "ipsec");
+    let kind = field(backend, "Type").as_str().unwrap_or("udp").to_ascii_lowercase();
+    let encrypted = matches!(kind.as_str(), "wireguard" | "ipsec");
     let mut settings = vec![Setting::new(
         format!("Backend.Type={kind}"),
         if encrypted {
@@ -57,7 +63,8 @@ pub(super) fn read(
     } else {
         Setting::new("no --ip-masq", "no equivalent: traffic that leaves the pod network is masqueraded")
     });
-    let cni: Value = serde_json::from_str(text(&data["cni-conf.json"])).unwrap_or_default();
+    // The names in it select what is deleted, so the defaults do not stand in for a damaged file.
+    let cni = if text(&data[CNI_KEY]).trim().is_empty() { Value::Null } else { parse(CNI_KEY)? };
     let plugin = cni["plugins"].get(0).unwrap_or(&cni);
     let chained = items(&cni["plugins"]).skip(1).map(|plugin| text(&plugin["type"]));
     let dropped = chained.filter(|plugin| !["portmap", "bandwidth"].contains(plugin));
@@ -94,16 +101,16 @@ fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     found.map_or(&Value::Null, |(_, value)| value)
 }
 
-fn ranges(config: &Value) -> anyhow::Result<Vec<IpNet>> {
+fn ranges(config: &Value) -> Result<Vec<IpNet>> {
     let mut ranges = Vec::new();
     for (switch, default, key) in [("EnableIPv4", true, "Network"), ("EnableIPv6", false, "IPv6Network")] {
         if field(config, switch).as_bool().unwrap_or(default) {
             let range = text(field(config, key));
-            ranges.push(range.parse::<IpNet>().with_context(|| format!("{key} {range:?} is not a CIDR"))?.trunc());
+            ranges.push(range.parse::<IpNet>().map_err(|_| Error::NotCidr(key, range.to_owned()))?.trunc());
         }
     }
     if ranges.is_empty() {
-        bail!("both IP families are disabled");
+        return Err(Error::NoFamily);
     }
     Ok(ranges)
 }
