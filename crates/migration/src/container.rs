@@ -126,7 +126,7 @@ impl Container {
 
 /// The words of all commands of a shell script, without quotes and comments.
 fn script_words(script: &str) -> Vec<String> {
-    let script = script.replace("\\\n", "");
+    let script = script.replace("\r\n", "\n").replace("\\\n", "");
     let words = shlex::split(&script).unwrap_or_else(|| script.split_whitespace().map(str::to_owned).collect());
     words.iter().map(|word| word.trim_end_matches([';', '&']).to_owned()).collect()
 }
