@@ -1,4 +1,7 @@
 //! Restarts of containers, daemons and hosts need no manual step and leak no lease.
+//!
+//! Servers are stopped with `-t 30`. With their own timeout of 0, SIGKILL races with their exit on SIGTERM. Docker 26 can then
+//! handle the exit twice, take the second time for an exit of the restarted container, and restart it for ever.
 
 use std::time::Instant;
 
@@ -53,13 +56,13 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
         near.sh(script);
         check(&near, what, started);
     };
-    restart("docker restart web", "a container restart");
+    restart("docker restart -t 30 web", "a container restart");
     assert_eq!(near.address("web", "shop"), address);
     near.host.restart().unwrap();
     // If meshd takes longer than a start waits for it, the driver starts the container later.
     let refused = "docker inspect -f '{{.State.Error}}' fixed | grep 'not ready'";
-    restart(&format!("docker restart fixed || {refused}"), "a restart of meshd");
-    restart("stop mesh-docker KILL; start mesh-docker; docker restart web", "a crash of the driver");
+    restart(&format!("docker restart -t 30 fixed || {refused}"), "a restart of meshd");
+    restart("stop mesh-docker KILL; start mesh-docker; docker restart -t 30 web", "a crash of the driver");
     assert_eq!(near.address("web", "shop"), address);
     restart("stop dockerd TERM; start_dockerd", "a restart of dockerd");
     restart("stop dockerd KILL; rm -f /run/docker.pid; start_dockerd", "a crash of dockerd");
@@ -67,7 +70,7 @@ fn restart_everything(name: &str, restarted: u16, other: u16) {
     // meshd misses the release, so the old lease may still hold the address.
     let before = near.address("web", "shop");
     near.host.kill().unwrap();
-    near.sh("docker stop web");
+    near.sh("docker stop -t 30 web");
     near.host.start().unwrap();
     restart("docker start web || docker inspect -f '{{.State.Error}}' web | grep 'not ready'", "a stop without meshd");
     assert_eq!(near.address("web", "shop"), before);
@@ -132,11 +135,11 @@ fn attached_containers_are_reattached_until_detached_or_removed() {
         near.wait_for_leases(&["box", "web"]);
         assert_eq!(attachments(near), before);
     };
-    near.sh("docker restart web; podman restart box");
+    near.sh("docker restart -t 30 web; podman restart box");
     let started = Instant::now();
     check(&near);
     took("reattachment", started.elapsed());
-    near.sh("docker stop web; podman stop box");
+    near.sh("docker stop -t 30 web; podman stop box");
     near.wait_for_leases(&[]);
     near.sh("podman start box; docker start web");
     check(&near);
@@ -149,7 +152,7 @@ fn attached_containers_are_reattached_until_detached_or_removed() {
     check(&near);
 
     // The reattachment of box shows that web has had its turn.
-    near.sh("meshctl detach web; docker restart web; podman restart box");
+    near.sh("meshctl detach web; docker restart -t 30 web; podman restart box");
     near.wait_for(&format!("podman exec box ping -c1 -w1 {far}"));
     near.wait_for_leases(&["box"]);
     near.sh("podman rm --force --time 0 box");
