@@ -86,6 +86,8 @@ targets!(
     cni,
     container_resolver,
     ec2,
+    migration_options,
+    migration_rules,
     requests,
     answers,
     settings,
