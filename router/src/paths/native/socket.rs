@@ -38,6 +38,10 @@ pub(super) struct ProbeLog {
 }
 
 impl ProbeLog {
+    #[allow(
+        deprecated,
+        reason = "the log owns its descriptor and never replaces it; the alternative is an unsafe function"
+    )]
     pub(super) fn open() -> Result<Self, LogError> {
         let join = |group| PacketLog::join(group, HEAD_BYTES).map(|log| (group, log));
         let (group, log) = GROUPS.skip(1).fold(join(GROUPS.start), |joined, next| joined.or_else(|_| join(next)))?;
