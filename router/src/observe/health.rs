@@ -5,8 +5,8 @@ use std::sync::Arc;
 use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
-use meshwork_api::service_proxy::ProxySummary;
 use meshwork_api::model::Bgp;
+use meshwork_api::service_proxy::ProxySummary;
 
 use super::log::{EventLog, truncated};
 

@@ -96,8 +96,17 @@ pub(crate) async fn run(
         None => false,
     };
     let destination = directory.destination(&request.destination, is_cluster_service)?;
-    let mut trace =
-        Trace { node, proxy, directory, source, outsider, limit, deadline, refusals: BTreeMap::new(), steps: Vec::new() };
+    let mut trace = Trace {
+        node,
+        proxy,
+        directory,
+        source,
+        outsider,
+        limit,
+        deadline,
+        refusals: BTreeMap::new(),
+        steps: Vec::new(),
+    };
     match trace.run(request, protocol, destination).await {
         Ok(()) => {}
         Err(Abort::Step(step)) => trace.steps.push(*step),

@@ -9,8 +9,8 @@
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
 
-pub(crate) mod balancer;
 pub(crate) mod announced;
+pub(crate) mod balancer;
 mod change_log;
 pub mod desired;
 pub mod driver;

@@ -137,7 +137,13 @@ impl HostFirewall {
         Ok(Self { enabled, sent: None, wake, thread: Some((sender, thread)) })
     }
 
-    pub(super) fn update(&mut self, overlay: &Overlay, tcp_listener: Option<SocketAddr>, is_native: bool, has_service_proxy: bool) {
+    pub(super) fn update(
+        &mut self,
+        overlay: &Overlay,
+        tcp_listener: Option<SocketAddr>,
+        is_native: bool,
+        has_service_proxy: bool,
+    ) {
         let native = if is_native { rules::native_routing(overlay) } else { Vec::new() };
         let optional = tcp_listener.map(Accept::tcp_listener).into_iter().chain(native);
         let optional = optional.chain(rules::service_proxy().into_iter().filter(|_| has_service_proxy));
