@@ -181,6 +181,11 @@ bench: build
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-load --results docs/development/results/LOAD.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
 
+# Compares native routing with plain routing on hosts without Meshwork.
+.PHONY: bench-native
+bench-native: build
+	$(ROOT) $(BIN)/meshlab bench --native --rounds 15
+
 # Compares the cost of each packet processing step with the recorded baseline.
 bench-micro:
 	scripts/micro
@@ -206,6 +211,18 @@ bench-services:
 	scripts/build $(PROFILE) $(TARGET)/bench-bin
 	MESHWORK_BENCH_SERVICES=$(SERVICES) MESHWORK_BIN=$(abspath $(TARGET)/bench-bin) $(TEST_RUNNER) \
 		cargo test --locked --workspace --bench services
+
+# Measures the eBPF prototypes against nftables and compares their verdicts; see docs/design/ebpf.md. Needs Linux 6.6.
+.PHONY: bench-ebpf
+bench-ebpf:
+	@scripts/setup ebpf
+	scripts/build dev $(TEST_BIN)
+	mkdir -p $(TARGET)/bpf
+	for program in socket_lb redirect; do \
+		clang -O2 -g -target bpf -mcpu=v3 -Wall -Wextra -Werror -I/usr/include/$$(cc -print-multiarch) \
+			-c testing/ebpf/bpf/$$program.c -o $(TARGET)/bpf/$$program.o || exit; \
+	done
+	MESHWORK_BIN=$(TEST_BIN) $(ROOT) $(TARGET)/debug/meshwork-ebpf-prototypes --objects $(TARGET)/bpf $(BENCH)
 
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build

@@ -36,6 +36,10 @@ ipamRecovery: ""
 # reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
+# Route pod traffic without encapsulation or encryption where the network delivers pod addresses; see
+# docs/guides/native-routing.md. It needs settings.MESHD_ENCRYPTION: trusted or "off".
+nativeRouting: false
+
 # Networks that every node of this cluster makes reachable from the mesh, such as [10.1.0.0/16]; see
 # docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
 advertiseRoutes: []
@@ -43,6 +47,31 @@ routeKeepSource: false
 
 # Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
 acceptRoutes: []
+
+# Announce pod prefixes and Service addresses to routers; see docs/guides/bgp.md. BGP is off without peers.
+bgp:
+  # Each has an address and an as, and optionally localAs, nodes (subnets or node names), passwordKey, multihop, communities,
+  # source, nextHops and port. For example:
+  #   - { address: 10.1.0.1, as: 64601, localAs: 64701, nodes: [10.1.0.0/24], passwordKey: rack1 }
+  peers: []
+  # The nodes' AS number, for peers without localAs. Quote asdot notation.
+  as: ""
+  # Required consent: these CIDRs outside the mesh may reach the announced addresses, unencrypted.
+  allowUnencrypted: []
+  # These may reach only external IPs and LoadBalancer addresses.
+  allowUnencryptedServices: []
+  communities: []
+  # A Secret in this namespace with the TCP MD5 passwords, under the peers' passwordKey.
+  passwordSecret: ""
+  # Announce the Service addresses of each kind that lie in these ranges.
+  clusterIPs: []
+  externalIPs: []
+  loadBalancerIPs: []
+  # Announce only Service addresses.
+  noPods: false
+  # In seconds; 30 and 120 by default. A restartTime of 0 disables graceful restart.
+  holdTime: ""
+  restartTime: ""
 
 # For networks that block UDP; see docs/guides/tcp-fallback.md.
 tcpFallback:
@@ -61,6 +90,19 @@ serviceProxy:
   nodePortAddresses: []
   # The port of /healthz for load balancers. 0 disables it.
   healthPort: 10256
+
+# Route each node's pod addresses in AWS VPC route tables, for native routing; see docs/guides/aws-vpc.md.
+aws:
+  # IDs of the route tables of the nodes' subnets. Setting them adds the mesh-aws container.
+  routeTables: []
+  # Add no route to a table that has this many of the same IP family. 0 fills it up to its quota.
+  maxRoutes: 0
+  # Remove the routes. Roll this out before clearing routeTables or uninstalling.
+  withdraw: false
+  # A Secret in this namespace with variables such as AWS_ACCESS_KEY_ID. The default is the instance's IAM role.
+  credentialsSecret: ""
+  # More variables for mesh-aws, such as MESH_AWS_INTERVAL or AWS_REGION.
+  settings: {}
 
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
@@ -85,4 +127,5 @@ metrics:
 resources:
   daemon: { requests: { cpu: 250m, memory: 64Mi } }
   cluster: { requests: { cpu: 10m, memory: 16Mi } }
+  aws: { requests: { cpu: 10m, memory: 16Mi } }
   policy: { requests: { cpu: 10m, memory: 32Mi } }

@@ -6,7 +6,7 @@
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
 //! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine
-//! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
+//! - [`paths`]: tunnel peers, NAT traversal, VXLAN validation and native routing
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
 //! - `pools`: address pools that are created at run time, and their isolation
@@ -16,10 +16,11 @@
 //!
 //! `service_proxy` replaces kube-proxy, on its own threads.
 //!
-//! [`api`], [`tasks`], `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
 pub mod api;
+mod bgp;
 mod compat;
 pub mod config;
 #[doc(hidden)]
@@ -68,6 +69,8 @@ pub use fallback::fuzzing::parse_tcp_fallback_input;
 pub use floating::fuzzing::{floating_seeds, read_floating_input};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
+#[doc(hidden)]
+pub use paths::native::fuzzing::{native_routing_seeds, read_native_routing_input};
 #[doc(hidden)]
 pub use pools::fuzzing::{parse_pool_input, pool_input_seeds};
 #[doc(hidden)]

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::slots::Slots;
-use super::{dns_metrics, subnet_routes, tcp_metrics};
+use super::{dns_metrics, native_metrics, subnet_routes, tcp_metrics, vpc_metrics};
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
 use crate::observe::health::sort_causes_first;
@@ -80,12 +80,15 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
     let mut text = String::new();
     let mut registry = registry(&status, &paths.paths);
     tcp_metrics::register(&mut registry, &fallback, &paths);
+    native_metrics::register(&mut registry, &paths);
+    vpc_metrics::register(&mut registry, &node.vpc_routes().await.ok().flatten().unwrap_or_default());
     register_work(&mut registry, work);
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);
     }
     subnet_routes::register(&mut registry, node.subnet_metrics().await.ok().flatten());
     super::service_proxy_metrics::register(&mut registry, node.service_proxy().await.ok().flatten());
+    super::bgp::register(&mut registry, &node.bgp().await.unwrap_or_default());
     match encode(&mut text, &registry) {
         Ok(()) => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";

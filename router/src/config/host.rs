@@ -78,7 +78,12 @@ pub struct HostSettings {
     pub(crate) service_proxy: super::ServiceProxySettings,
 
     #[command(flatten)]
+    pub(crate) native: super::native_routing::NativeSettings,
+
+    #[command(flatten)]
     pub(crate) subnets: SubnetSettings,
+    #[command(flatten)]
+    pub(crate) bgp: super::bgp::BgpSettings,
     #[command(flatten)]
     pub(crate) tcp: super::TcpSettings,
 }

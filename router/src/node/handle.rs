@@ -6,13 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::event::{Event, PodChange};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
 use meshwork_api::service_proxy::ProxySummary;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
@@ -32,6 +33,7 @@ use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
 use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
+use crate::ipam::owners::{OwnPrefixes, prefixes_of};
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
@@ -39,6 +41,7 @@ use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
 use crate::observe::work::Work;
 use crate::paths;
+use crate::paths::Permitted;
 use crate::peering::control::inbound_probe::InboundProbes;
 use crate::pools::PoolError;
 use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
@@ -155,6 +158,11 @@ impl NodeHandle {
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
+        fn bgp() -> Arc<model::Bgp> = node.health.bgp();
+        fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_heard_of_others();
+        fn own_prefixes() -> OwnPrefixes = own_prefixes(node);
+        fn is_in_pod_range(address: IpAddr) -> bool =
+            node.mesh.config().overlay_ranges().iter().any(|range| range.contains(&address));
         fn floating_addresses() -> model::FloatingAddresses =
             node.floating.report(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()));
         fn check_not_floating(address: Ipv4Addr) -> Result<(), FloatingError> =
@@ -167,6 +175,7 @@ impl NodeHandle {
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
+        fn vpc_routes() -> Option<VpcRoutes> = VpcRoutes::read(&node.mesh.config().socket);
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();
@@ -193,8 +202,11 @@ impl NodeHandle {
         fn path(peer: PeerId) -> Option<model::Path> = node.path(peer);
         fn probe_tunnel(peer: PeerId) -> bool = node.io.tunnel.probe(peer);
         fn last_tunnel_probe(peer: PeerId) -> Option<ProbeSample> = node.io.tunnel.probe_sample(peer);
-        fn probe_vxlan(peer: PeerId) -> bool = node.vxlan.probe_now(Instant::now(), peer);
-        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.vxlan.last_probe(peer);
+        fn probe_vxlan(peer: PeerId) -> bool =
+            node.native.probe_now(Instant::now(), peer) || node.vxlan.probe_now(Instant::now(), peer);
+        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.native.last_probe(peer).or_else(|| node.vxlan.last_probe(peer));
+        fn native_report() -> Option<model::NativeRouting> = node.native.report();
+        fn native_routing() -> Option<model::NativeSummary> = node.native.summary();
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
         fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
@@ -254,7 +266,8 @@ impl NodeHandle {
             -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
-        fn allows_vxlan(peer: PeerId) -> bool = node.vxlan.is_allowed(peer);
+        fn unencrypted_paths(peer: PeerId) -> Permitted =
+            Permitted { vxlan: node.vxlan.is_allowed(peer), native: node.native.is_allowed(&node.vxlan, peer) };
         fn cluster_domain() -> Option<String> =
             Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();
@@ -271,6 +284,14 @@ impl NodeHandle {
         fn watch_node_pods() -> (Vec<NodePods>, Watcher<PeerId>) = node.watch_node_pods();
         fn has_synced_pods() -> bool = node.has_heard_of_others();
     }
+}
+
+fn own_prefixes(node: &Node) -> OwnPrefixes {
+    let (me, view, is_draining) = (node.mesh.me(), node.io.allocator.view(), node.own.is_draining());
+    let mut blocks = IpNet::aggregate(&Vec::from_iter(prefixes_of(node.mesh.config(), &view, me)));
+    // The IPv6 prefix is never transferred.
+    blocks.retain(|block| block.addr().is_ipv4() || !is_draining || !view.leases.values().all(Lease::is_node));
+    OwnPrefixes { prefixes: node.floating.holders().apply(me, blocks.into_iter().collect()), is_draining }
 }
 
 /// Returns `None` if the allocator's queue is full.

@@ -12,6 +12,7 @@ use meshwork_api::event::{Event, EventKind, PodChange};
 use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerName, PeerState};
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_dns::MetricsSnapshot;
 use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
@@ -111,13 +112,14 @@ impl Node {
         reasons.extend(self.host.overlaps());
         reasons.extend(self.io.dns.iter().flat_map(|dns| dns.status().faults));
         reasons.extend(self.sidecar_health().faults.iter().map(|fault| format!("mesh-cluster: {fault}")));
+        reasons.extend(VpcRoutes::reasons(&self.mesh.config().socket));
         reasons.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
         let unknown = self.mesh.config().meaningless.iter();
         reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));
         reasons.extend(self.host.faults().chain(self.rollback.fault()));
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
         reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
-        reasons.extend(self.node_addresses.fault(&self.mesh));
+        reasons.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
         reasons.extend(self.pools.faults());
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         let view = self.io.allocator.view();
@@ -268,7 +270,7 @@ impl Node {
     pub(super) fn paths_report(&self) -> model::PathsReport {
         let (paths, tcp) = self.describe_paths(self.io.tunnel.paths());
         let mut report = paths::report::with_idle_peers(&self.mesh, paths, self.io.tunnel.idle_peers());
-        report.tcp = tcp;
+        (report.tcp, report.native) = (tcp, self.native.report());
         report
     }
 
@@ -281,6 +283,7 @@ impl Node {
         let (kernel, relayed) = (self.io.kernel.health(), self.io.tunnel.relayed());
         let mut paths = paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel, relayed, self.host.mtu());
         let tcp = self.fallback.resolve_paths(&mut paths.paths);
+        self.native.describe(&self.vxlan, &mut paths.paths);
         (paths, tcp)
     }
 

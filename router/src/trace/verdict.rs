@@ -10,6 +10,7 @@ use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
 use super::kube_proxy::ON_THIS_NODE;
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
+use crate::datapath::kernel::{TUN_NAME, is_ours};
 use crate::health::packet::Protocol;
 use crate::rpc::RpcError;
 
@@ -231,7 +232,12 @@ impl Evidence {
                         format!("if a direct path is expected, test it with `meshctl trace {source} {address} --udp`"),
                     )
             }
-            PathKind::Vxlan => step(format!("to {target} over VXLAN, unencrypted{rtt}")),
+            // With native routing, the path depends on the packet's addresses.
+            PathKind::Vxlan => step(match &request.end {
+                End::Mesh(name) if !is_ours(name) => format!("to {target} by native routing, unencrypted{rtt}"),
+                End::Mesh(name) if name == TUN_NAME => format!("to {target} through the tunnel, encrypted"),
+                _ => format!("to {target} over VXLAN, unencrypted{rtt}"),
+            }),
             PathKind::Direct => step(format!("to {target}{over}, direct and encrypted{rtt}")),
         }
     }
@@ -272,7 +278,13 @@ impl Evidence {
             Kind::Reset | Kind::PortUnreachable | Kind::Prohibited | Kind::Unreachable => {
                 step.failed(Cause::Rejected, format!("check the firewall and routes of {sender}"))
             }
-            _ => Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} came back", kind.name())),
+            _ => {
+                let fate = match &reply.end {
+                    End::Outside(interface) => format!("left through {interface}, unencrypted"),
+                    _ => "came back".to_owned(),
+                };
+                Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} {fate}", kind.name()))
+            }
         })
     }
 

@@ -16,6 +16,7 @@ mod foreign;
 mod interlock;
 mod link;
 mod log;
+mod lookup;
 mod neighbour;
 mod netfilter;
 mod nexthop;
@@ -40,12 +41,15 @@ pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
 pub use address::InterfaceAddress;
 pub use batch::{Batch, Committer, Element, Tuple, ValueType, has_chain, has_set, visit_map};
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
-pub use firewall::{FirewallTable, TableFamily, firewall_counters, firewall_generation, firewall_table};
+pub use firewall::{
+    FirewallTable, TableFamily, firewall_byte_counters, firewall_counters, firewall_generation, firewall_table,
+};
 pub use flow_rule::{FlowAction, FlowRule};
 pub use foreign::{delete_ip_sets, delete_ovs_datapath, ip_sets};
 pub use interlock::Interlock;
 pub use link::{Link, Traffic, Veth};
 pub use log::{LoggedPacket, PacketLog};
+pub use lookup::NextHop;
 pub use neighbour::{Forwarding, Neighbour};
 pub use nexthop::Nexthop;
 pub use route::{Route, RouteFilter, RouteKind, RouteMtu};

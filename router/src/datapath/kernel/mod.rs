@@ -9,6 +9,7 @@
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
 
+pub(crate) mod announced;
 pub(crate) mod balancer;
 mod change_log;
 pub mod desired;
@@ -20,6 +21,7 @@ pub(crate) mod iptables_save;
 pub(crate) mod isolation;
 pub(crate) mod legacy_tables;
 mod migration;
+pub(crate) mod native;
 mod nexthop_ids;
 pub(crate) mod node_traffic;
 mod overlap;
