@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{
-    ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast, PathsReport,
-    PeerState, Peers, RouteState, Status, SubnetRoutes,
+    Bgp, BgpState, ClusterState, Clusters, ConnectionState, Connections, FloatingAddresses, Ipam, IpamState, Multicast,
+    PathsReport, PeerState, Peers, RouteState, Status, SubnetRoutes,
 };
-use meshwork_api::service::Services;
+use meshwork_api::service_proxy::ServicesReport;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -104,6 +104,17 @@ impl Resource for SubnetRoutes {
     }
 }
 
+impl Resource for Bgp {
+    const ROUTE: &str = "/v1/bgp";
+
+    fn awaited(&self) -> Option<String> {
+        let pending = self.sessions.iter().find(|session| session.state != BgpState::Established);
+        let problem = self.problems.first().map(|problem| format!("working BGP: {problem}"));
+        (problem.or_else(|| pending.map(|session| format!("the BGP session with {}", session.peer))))
+            .or_else(|| self.sessions.is_empty().then(|| "a BGP peer for this node".to_owned()))
+    }
+}
+
 impl Resource for FloatingAddresses {
     const ROUTE: &str = "/v1/floating";
 
@@ -123,11 +134,12 @@ impl Resource for Ipam {
     }
 }
 
-impl Resource for Services {
-    const ROUTE: &str = "/v1/services";
+impl Resource for ServicesReport {
+    const ROUTE: &str = "/v1/services?proxy";
 
     fn awaited(&self) -> Option<String> {
-        let is_empty = self.services.iter().all(|service| service.endpoints.is_empty());
+        let is_empty = self.exported.services.iter().all(|service| service.endpoints.is_empty())
+            && self.frontends.iter().all(|frontend| frontend.backend_count == 0);
         is_empty.then(|| "a service with an endpoint".to_owned())
     }
 }

@@ -6,7 +6,7 @@
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
 //! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine
-//! - [`paths`]: tunnel peers, NAT traversal and VXLAN validation
+//! - [`paths`]: tunnel peers, NAT traversal, VXLAN validation and native routing
 //! - [`datapath`]: routes, devices and nftables rules
 //! - [`services`], `dns`, `multicast`, [`policy`]: exports, the mesh zone, subscriptions and pod labels
 //! - `pools`: address pools that are created at run time, and their isolation
@@ -14,10 +14,13 @@
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
-//! [`api`], [`tasks`], `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! `service_proxy` replaces kube-proxy, on its own threads.
+//!
+//! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
 pub mod api;
+mod bgp;
 mod compat;
 pub mod config;
 #[doc(hidden)]
@@ -46,6 +49,7 @@ mod pools;
 mod random;
 mod rpc;
 mod runtime_files;
+mod service_proxy;
 pub mod services;
 mod store;
 mod subnets;
@@ -66,9 +70,13 @@ pub use floating::fuzzing::{floating_seeds, read_floating_input};
 #[doc(hidden)]
 pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]
+pub use paths::native::fuzzing::{native_routing_seeds, read_native_routing_input};
+#[doc(hidden)]
 pub use pools::fuzzing::{parse_pool_input, pool_input_seeds};
 #[doc(hidden)]
 pub use rpc::message::reencode as reencode_rpc_message;
+#[doc(hidden)]
+pub use service_proxy::fuzzing::plan_service_objects;
 #[doc(hidden)]
 pub use subnets::fuzzing::plan_subnet_advertisement;
 #[doc(hidden)]

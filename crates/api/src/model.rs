@@ -1,9 +1,11 @@
 //! Core request and response types. Scripts depend on them, so fields are never renamed.
 
+mod bgp;
 mod clusters;
 mod floating;
 mod links;
 mod multicast;
+mod native;
 mod paths;
 mod pools;
 mod reports;
@@ -14,12 +16,14 @@ mod tcp_fallback;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+pub use bgp::{Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState, BgpSummary};
 pub use clusters::{Cluster, ClusterMember, ClusterName, ClusterSecret, ClusterState, Clusters, RevokedCluster};
 pub use floating::{FloatingAddress, FloatingAddresses, FloatingLeaseRequest, FloatingPod, MAX_FLOATING_PER_POD};
 use ipnet::{IpNet, Ipv4Net};
 pub use links::{MeshLink, MeshLinks};
 use meshwork_wire::PeerId;
 pub use multicast::{Group, GroupSender, Multicast};
+pub use native::{NativePeer, NativeRouting, NativeSummary};
 pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };

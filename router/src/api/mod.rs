@@ -3,6 +3,7 @@
 //! Handlers only call the event loop, the allocator or the kernel thread and return the shared models. Only root can
 //! open the socket.
 
+mod bgp;
 mod connectivity;
 mod context;
 mod dns;
@@ -14,6 +15,7 @@ mod flows;
 pub mod fuzzing;
 mod leases;
 mod metrics;
+mod native_metrics;
 mod netcheck;
 mod ping;
 mod pods;
@@ -22,6 +24,7 @@ mod pools;
 mod remote;
 mod rotation;
 mod routes;
+mod service_proxy_metrics;
 mod services;
 mod slots;
 mod streams;
@@ -30,6 +33,7 @@ mod takeover;
 mod tcp_metrics;
 mod tokens;
 mod trace;
+mod vpc_metrics;
 
 pub use crate::compat::api::*;
 pub use crate::listener::ListenerState;

@@ -10,8 +10,13 @@ mod joiner;
 #[path = "../fixtures/proxy.rs"]
 mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../fixtures/racks.rs"]
+mod racks;
+#[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/server.rs"]
 mod server;
+#[path = "../fixtures/services.rs"]
+mod services;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;
@@ -20,9 +25,11 @@ mod support;
 mod tools;
 
 mod annotations;
+mod bgp_services;
 mod credentials;
 mod exported_services;
 mod installed;
 mod pod_network;
 mod policy_input;
 mod policy_sync;
+mod service_proxy;
