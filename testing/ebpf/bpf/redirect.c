@@ -89,10 +89,10 @@ static __always_inline int parse(struct __sk_buff *skb, __u32 offset, __u32 ifin
 static __always_inline int learn(struct __sk_buff *skb, __u32 offset, __u32 is_pod)
 {
     struct packet packet;
-    if (!(skb->mark & CACHEABLE_MARK))
+    if (checked && !(skb->mark & CACHEABLE_MARK))
         return TC_ACT_UNSPEC;
     skb->mark &= ~CACHEABLE_MARK;
-    if (!parse(skb, offset, skb->ingress_ifindex, &packet))
+    if (!parse(skb, offset, skb->ingress_ifindex, &packet) || (!checked && bpf_map_lookup_elem(&flows, &packet.flow)))
         return TC_ACT_UNSPEC;
     struct next_hop hop = {bpf_ktime_get_ns() + LIFETIME_NS, skb->ifindex, packet.length, {0}, is_pod};
     if (!offset || !bpf_skb_load_bytes(skb, 0, hop.macs, sizeof(hop.macs)))
