@@ -123,6 +123,21 @@ impl<'a> Programs<'a> {
         self.cgroup_links.clear();
     }
 
+    /// CPU seconds of this process and the daemons. Forwarding runs in the sender's context, so it is included.
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+        let stat = fs::read_to_string(self.cgroup.path.join("cpu.stat"))?;
+        let own = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")).context("cpu.stat has no usage")?;
+        let mut seconds = own.parse::<f64>()? / 1e6;
+        for pid in self.hosts.iter().filter_map(Host::daemon_id) {
+            for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+                // A thread may have exited since the listing.
+                let stat = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
+                seconds += stat.split(' ').next().and_then(|word| word.parse::<f64>().ok()).unwrap_or(0.0) / 1e9;
+            }
+        }
+        Ok(seconds)
+    }
+
     /// How many packets or system calls the selected variant has handled, and how many it has left to nftables.
     pub(crate) fn outcomes(&self) -> Result<[u64; 2]> {
         let objects = match self.variant {

@@ -1,7 +1,7 @@
 //! Compares variants with the baseline in interleaved rounds.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use meshwork_lab::say;
@@ -22,6 +22,8 @@ pub(crate) struct Plan {
 #[derive(Clone, Copy, Default)]
 struct Sample {
     rate: f64,
+    /// The rate for each busy core, which other load on the machine disturbs far less.
+    rate_per_core: f64,
     /// The fraction of packets or system calls that the programs handled.
     handled: f64,
 }
@@ -41,12 +43,19 @@ impl Plan {
                 for targets in &testbed.targets {
                     for (workload, name) in WORKLOADS.iter().enumerate() {
                         let before = programs.outcomes()?;
+                        let (cpu, started) = (programs.cpu_seconds()?, Instant::now());
                         let rate = self.sample(testbed, targets, is_service, workload);
+                        let seconds = started.elapsed().as_secs_f64();
+                        let cores = (programs.cpu_seconds()? - cpu) / seconds;
                         let rate =
                             rate.with_context(|| format!("{}, {}, {name}", variants[index].name(), targets.path))?;
                         let after = programs.outcomes()?;
                         let [handled, passed] = [0, 1].map(|outcome| (after[outcome] - before[outcome]) as f64);
-                        row.push(Sample { rate, handled: handled / (handled + passed).max(1.0) });
+                        row.push(Sample {
+                            rate,
+                            rate_per_core: rate / cores,
+                            handled: handled / (handled + passed).max(1.0),
+                        });
                     }
                 }
                 ensure!(testbed.has_expected_paths()?, "a path changed during a sample; use an idle machine");
@@ -57,7 +66,7 @@ impl Plan {
         for (variant, rounds) in variants.iter().zip(&samples).skip(1) {
             say!("\n{}: medians of {} rounds of {:?}\n", variant.name(), self.rounds, self.sample);
             say!(
-                "| Path | Workload | Baseline | Prototype | Ratio | Quartiles | Handled by eBPF |\n|---|---|---|---|---|---|---|"
+                "| Path | Workload | Baseline | Prototype | Ratio (quartiles) | Per CPU second | Handled by eBPF |\n|---|---|---|---|---|---|---|"
             );
             let rows = testbed.targets.iter().flat_map(|targets| WORKLOADS.map(|workload| (targets.path, workload)));
             for (column, (path, workload)) in rows.enumerate() {
@@ -66,12 +75,12 @@ impl Plan {
                         samples[0].iter().zip(rounds).map(|(base, own)| value(base[column], own[column])).collect(),
                     )
                 };
-                let [low, ratio, high] = of(|base, own| own.rate / base.rate);
+                let shown = |[low, median, high]: [f64; 3]| format!("{median:.2} ({low:.2} to {high:.2})");
+                let ratio = shown(of(|base, own| own.rate / base.rate));
+                let per_cpu = shown(of(|base, own| own.rate_per_core / base.rate_per_core));
                 let (base, own) = (of(|base, _| base.rate)[1], of(|_, own| own.rate)[1]);
                 let handled = of(|_, own| own.handled)[1] * 100.0;
-                say!(
-                    "| {path} | {workload} | {base:.1} | {own:.1} | {ratio:.2} | {low:.2} to {high:.2} | {handled:.0}% |"
-                );
+                say!("| {path} | {workload} | {base:.1} | {own:.1} | {ratio} | {per_cpu} | {handled:.0}% |");
             }
         }
         Ok(())
