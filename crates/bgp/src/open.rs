@@ -113,7 +113,7 @@ pub(crate) fn split(message: &[u8]) -> Option<(Vec<u8>, Vec<BgpCapability>)> {
 
 fn take_tlv<'a>(bytes: &mut &'a [u8], length_bytes: usize) -> Option<(u8, &'a [u8])> {
     let kind = *bytes.split_off_first()?;
-    let length = bytes.split_off(..length_bytes)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+    let length = bytes.split_off(..length_bytes)?.iter().fold(0_usize, |length, byte| length << 8 | usize::from(*byte));
     Some((kind, bytes.split_off(..length)?))
 }
 

@@ -51,7 +51,7 @@ impl Outbox {
 
     pub(crate) fn set(&mut self, routes: &Routes) {
         let wanted = routes.prefixes.iter().filter(|prefix| Family::of(prefix) == self.family);
-        let is_due = |prefix: &&IpNet| !self.sent.contains(prefix) || self.to_announce.contains(prefix);
+        let is_due = |prefix: &&IpNet| !self.sent.contains(*prefix) || self.to_announce.contains(*prefix);
         self.to_announce = wanted.filter(is_due).copied().collect();
         self.to_withdraw = self.sent.difference(&routes.prefixes).copied().collect();
         self.is_complete = routes.is_complete;

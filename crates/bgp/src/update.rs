@@ -66,7 +66,7 @@ fn path(config: &Config, negotiated: &Negotiated) -> Vec<Value> {
     // RFC 6793, section 4.2.2.
     let narrow = [As2PathSegment::new(AsPathSegmentType::AsSequence, [config.local_as.two_octets()])];
     let mut attributes = vec![Value::AsPath(AsPath::as2_path_segments(narrow))];
-    attributes.extend((config.local_as.get() > u16::MAX.into()).then(|| Value::As4Path(As4Path::new(wide))));
+    attributes.extend((config.local_as.get() > u32::from(u16::MAX)).then(|| Value::As4Path(As4Path::new(wide))));
     attributes
 }
 

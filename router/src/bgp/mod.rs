@@ -49,7 +49,7 @@ pub(crate) fn check_ranges(bgp: &BgpConfig) -> Result<(), ConfigError> {
 
 /// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers.
 pub(crate) fn start(bgp: Option<BgpConfig>, config: &Arc<Config>, node: &NodeHandle) -> io::Result<Option<Running>> {
-    withdrawal::start(config, bgp.as_ref().map_or(&[], |bgp| &bgp.peers))?;
+    withdrawal::start(config, bgp.as_ref().map(|bgp| bgp.peers.as_slice()).unwrap_or_default())?;
     let Some(bgp) = bgp else { return Ok(None) };
     let (runtime, (stop, stopped)) = (runtime()?, oneshot::channel());
     let (config, node) = (Arc::clone(config), node.clone());

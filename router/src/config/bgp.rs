@@ -159,7 +159,9 @@ impl BgpSettings {
                            machines, as in --bgp-allow-unencrypted 192.0.2.0/24 (Helm: bgp.allowUnencrypted)";
             return Err(ConfigError::value("--bgp-allow-unencrypted", message));
         }
-        for (setting, range) in ranges.iter().flat_map(|(setting, list)| list.iter().map(|range| (*setting, range))) {
+        for (setting, range) in
+            ranges.iter().flat_map(|(setting, list)| list.iter().map(move |range| (*setting, range)))
+        {
             if let Some(pods) = pod_ranges.iter().find(|pods| pods.contains(range) || range.contains(*pods)) {
                 return Err(ConfigError::value(setting, format!("{range} overlaps the pod range {pods}; narrow it")));
             }

@@ -47,7 +47,8 @@ impl BgpPeer {
         }
         let mut words = text.split(|letter: char| letter.is_whitespace() || letter == ';').filter(|it| !it.is_empty());
         let address = router_address(words.next().unwrap_or_default())?;
-        let (mut peer_as, mut local_as, mut port, mut password_file, mut multihop, mut source) = Default::default();
+        let (mut peer_as, mut local_as, mut port) = (None, None, None);
+        let (mut password_file, mut multihop, mut source) = (None, None, None);
         let (mut nodes, mut communities, mut next_hops) = (Vec::new(), Vec::new(), Vec::<IpNet>::new());
         for word in words {
             let option = word.split_once('=').filter(|(_, value)| !value.is_empty());
@@ -55,9 +56,11 @@ impl BgpPeer {
             let outcome = match key {
                 "as" => once(&mut peer_as, value.parse::<Asn>()),
                 "local-as" => once(&mut local_as, value.parse::<Asn>()),
-                "port" => once(&mut port, value.parse().ok().filter(|port| *port > 0_u16).ok_or("expected 1 to 65535")),
+                "port" => {
+                    once(&mut port, value.parse::<u16>().ok().filter(|port| *port > 0).ok_or("expected 1 to 65535"))
+                }
                 "multihop" => {
-                    once(&mut multihop, value.parse().ok().filter(|ttl| *ttl > 0_u8).ok_or("expected 1 to 255"))
+                    once(&mut multihop, value.parse::<u8>().ok().filter(|ttl| *ttl > 0).ok_or("expected 1 to 255"))
                 }
                 "password-file" => once(&mut password_file, std::path::absolute(value)),
                 "source" => once(&mut source, address_or_prefix(value)),

@@ -96,7 +96,7 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     let [h1, h2] = [1, 2].map(|number| racks.lab.host(number));
     let address = host_addresses(1, 1)[0].to_string();
     let mut api = ApiServer::start_at(h1.namespace(), &h1.directory(), &address, &[WITHOUT_ACCOUNTS.to_owned()], "");
-    for (number, name) in [(1, "h1"), (2, "h2")] {
+    for (number, name) in [(1_u16, "h1"), (2, "h2")] {
         let addresses = host_addresses(number.into(), number).map(|it| json!({ "type": "InternalIP", "address": it }));
         let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name }, "status": { "addresses": addresses } });
         api.apply(&node).unwrap();
@@ -113,7 +113,7 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     wait_for_announced(h2, ALL);
     wait_for_announced(h1, "10.96.1.5");
     let [cluster_ip, external, balanced, balanced6] =
-        <[IpAddr; 4]>::try_from(Vec::from_iter(ALL.split(' ').map(|it| it.parse().unwrap()))).unwrap();
+        ["10.96.1.5", "198.51.100.5", "203.0.113.5", "2001:db8:1::5"].map(|it| it.parse::<IpAddr>().unwrap());
     for address in [external, balanced, balanced6] {
         racks.wait_for_route(address, 2);
         racks.wait_for_client(address, pod.namespace());

@@ -86,7 +86,7 @@ fn an_upgrade_withdraws_nothing_and_leaving_does() {
 
     on_both(&|host| host.take_over_with(&words(&flags)).unwrap());
     wait_for_recovery(&racks);
-    for stop in [|host: &Host| drop(host.stop().unwrap()), |host: &Host| host.kill().unwrap()] {
+    for stop in [|host: &Host| assert!(host.stop().unwrap().success()), |host: &Host| host.kill().unwrap()] {
         on_both(&stop);
         wait_for_text(&["graceful restart active"], || racks.birdc("show protocols all h1"));
         wait_for_text(&["(stale)"], || racks.vtysh(&format!("show bgp ipv4 unicast {}", pods[1].ipv4().unwrap())));
@@ -109,13 +109,13 @@ fn an_upgrade_withdraws_nothing_and_leaving_does() {
     let abrupt = [&words(&flags)[..flags.len() - 1], &["--bgp-restart-time=0"]].concat();
     on_both(&|host| host.take_over_with(&abrupt).unwrap());
     wait_for_clients();
-    on_both(&|host| drop(host.stop().unwrap()));
+    on_both(&|host| assert!(host.stop().unwrap().success()));
     wait_for_withdrawal(&racks, &pods);
 
     // The purge gets no BGP settings, as in `meshctl leave`.
     on_both(&|host| host.start_with(&words(&flags)).unwrap());
     wait_for_clients();
-    on_both(&|host| drop(host.stop().unwrap()));
+    on_both(&|host| assert!(host.stop().unwrap().success()));
     wait_for_clients();
     on_both(&|host| drop(host.exec(host.daemon_line().into_iter().chain(["--purge".into()])).unwrap()));
     wait_for_withdrawal(&racks, &pods);
