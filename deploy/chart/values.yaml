@@ -55,6 +55,8 @@ tcpFallback:
 aws:
   # IDs of the route tables of the nodes' subnets. Setting them adds the mesh-aws container.
   routeTables: []
+  # If only some nodes are in that VPC, its CIDRs. mesh-aws stays idle on the other nodes.
+  nodeSubnets: []
   # Add no route to a table that has this many of the same IP family. 0 fills it up to its quota.
   maxRoutes: 0
   # Remove the routes. Roll this out before clearing routeTables or uninstalling.

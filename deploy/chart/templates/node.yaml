@@ -178,6 +178,14 @@ spec:
         {{- end }}
         env:
         - { name: MESH_AWS_ROUTE_TABLE, value: {{ join "," .Values.aws.routeTables | quote }} }
+        {{- range .Values.aws.routeTables }}
+        {{- if not (regexMatch "^rtb-[0-9a-f]{8,32}$" (toString . | trim | lower)) }}
+        {{- fail (printf "aws.routeTables: %v is not an ID such as rtb-0123456789abcdef0" .) }}
+        {{- end }}
+        {{- end }}
+        {{- with .Values.aws.nodeSubnets }}
+        - { name: MESH_AWS_NODE_SUBNET, value: {{ join "," . | quote }} }
+        {{- end }}
         {{- with .Values.aws.maxRoutes }}
         - { name: MESH_AWS_MAX_ROUTES, value: {{ quote . }} }
         {{- end }}

@@ -57,6 +57,9 @@ pub enum Error {
     /// This node's network interface was not found.
     #[error("found no network interface with {0}; set --interface to this instance's interface in the tables' VPC")]
     NoInterface(String),
+    /// The configured interface belongs to another machine.
+    #[error("{0} has none of this host's addresses; set --interface to an interface of this instance")]
+    OtherInterface(String),
     /// A dry run or purge met these problems.
     #[error("{}", .0.join("\n"))]
     Incomplete(Vec<String>),

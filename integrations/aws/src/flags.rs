@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use clap::{Parser, value_parser};
 use hyper::Uri;
+use ipnet::IpNet;
 use meshwork_logging::LogFormat;
 
-/// Keeps a request below EC2's limit of 200 filter values, and the report small.
+/// Bounds the ledger and the report.
 pub(crate) const MAX_ROUTE_TABLES: usize = 64;
 
 /// Command-line options.
@@ -23,11 +24,15 @@ pub struct Flags {
     #[arg(long, env = "MESH_AWS_INTERFACE", value_name = "ID", value_parser = resource_id("eni-"))]
     pub(crate) interface: Option<String>,
 
+    /// Consider only underlay addresses in this network, and stay idle on a node that has none; repeatable
+    #[arg(long, env = "MESH_AWS_NODE_SUBNET", value_name = "CIDR", value_delimiter = ',')]
+    node_subnet: Vec<IpNet>,
+
     /// Add no route to a table that has this many of the same IP family [default: the table's quota]
     #[arg(long, env = "MESH_AWS_MAX_ROUTES", value_name = "COUNT", value_parser = value_parser!(u16).range(1..))]
     pub(crate) max_routes: Option<u16>,
 
-    /// Time between checks of the route tables while this node's blocks do not change
+    /// Time between checks of the route tables while this node's blocks do not change; at least 0.2 s per member
     #[arg(long, env = "MESH_AWS_INTERVAL", value_name = "DURATION", default_value = "60s")]
     #[arg(value_parser = meshwork_settings::seconds(1..=3600))]
     interval: u32,
@@ -72,6 +77,15 @@ pub struct Flags {
 impl Flags {
     pub(crate) fn interval(&self) -> Duration {
         Duration::from_secs(self.interval.into())
+    }
+
+    pub(crate) fn selects(&self, address: &IpAddr) -> bool {
+        self.node_subnet.is_empty() || self.node_subnet.iter().any(|subnet| subnet.contains(address))
+    }
+
+    /// Whether `--node-subnet` leaves out a node with these underlay addresses.
+    pub(crate) fn excludes(&self, addresses: &[IpAddr]) -> bool {
+        !addresses.is_empty() && !addresses.iter().any(|address| self.selects(address))
     }
 
     pub(crate) fn removes_routes(&self) -> bool {

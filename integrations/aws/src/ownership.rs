@@ -62,8 +62,8 @@ impl Ownership {
 
     /// The view of a node that knows no members, for a purge without `meshd`.
     #[must_use]
-    pub const fn unknown() -> Self {
-        Self { me: PeerId([0; 16]), ranges: Vec::new(), nodes: BTreeMap::new() }
+    pub const fn unknown(me: PeerId) -> Self {
+        Self { me, ranges: Vec::new(), nodes: BTreeMap::new() }
     }
 
     /// This node's prefixes.

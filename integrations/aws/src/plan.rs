@@ -26,8 +26,8 @@ pub struct Goal<'a> {
     pub prefixes: &'a [IpNet],
     /// ID of the node's interface.
     pub interface: &'a str,
-    /// The number of routes per family at which the table counts as full.
-    pub max_routes: usize,
+    /// The numbers of IPv4 and of IPv6 routes at which the table counts as full. EC2 has a quota for each.
+    pub max_routes: [usize; 2],
     /// How long a removed member's blackhole is left to the new owner of its addresses.
     pub grace: Duration,
     /// When the table was read.
@@ -96,7 +96,7 @@ pub enum PrefixState<'a> {
 pub struct Plan<'a> {
     goal: Goal<'a>,
     table: Table,
-    /// By [`family`]. EC2 enforces the quota separately for each.
+    /// By [`family`].
     limits: [usize; 2],
     rejected: BTreeSet<IpNet>,
 }
@@ -105,7 +105,18 @@ impl<'a> Plan<'a> {
     /// Starts from a table that the ledger has observed.
     #[must_use]
     pub fn new(goal: Goal<'a>, table: Table) -> Self {
-        Self { goal, table, limits: [goal.max_routes; 2], rejected: BTreeSet::new() }
+        Self { goal, table, limits: goal.max_routes, rejected: BTreeSet::new() }
+    }
+
+    /// Makes no change to this destination.
+    pub fn skip(&mut self, destination: IpNet) {
+        self.rejected.insert(destination);
+    }
+
+    /// [`Goal::max_routes`], lowered to any quota that EC2 has reported.
+    #[must_use]
+    pub const fn limits(&self) -> [usize; 2] {
+        self.limits
     }
 
     /// The next change. New routes come first, so that addresses that stay on this node are never without one.
@@ -133,11 +144,10 @@ impl<'a> Plan<'a> {
         let destination = change.destination;
         match outcome {
             Outcome::Full if change.action == Action::Create => {
-                self.limits[family(destination)] = self.used(destination)
+                self.limits[family(destination)] = self.used(destination);
+                ledger.remove(&RouteKey::of(&self.table, &self.own_route(destination)));
             }
-            Outcome::Full | Outcome::Rejected => {
-                self.rejected.insert(destination);
-            }
+            Outcome::Full | Outcome::Rejected => self.skip(destination),
             Outcome::Done => {
                 let is_changed = |route: &Route| route.destination == destination && route.origin == Origin::Static;
                 if let Some(index) = self.table.routes.iter().position(is_changed) {
@@ -196,12 +206,16 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether a route takes this node's addresses to a member that is removed or whose interface is unavailable.
+    /// Whether a route leads to an earlier interface of this node, or takes this node's addresses to a member that is
+    /// removed or whose interface is unavailable.
     fn is_reclaimable(&self, ledger: &Ledger, route: &Route) -> bool {
-        let is_gone = |peer| route.is_blackhole || !self.goal.ownership.nodes.contains_key(&peer);
-        route.target != self.goal.interface
-            && self.goal.prefixes.iter().any(|prefix| overlap(*prefix, route.destination))
-            && ledger.owner(&self.table, route).is_some_and(is_gone)
+        let Goal { ownership, prefixes, interface, .. } = self.goal;
+        let is_needed = || prefixes.iter().any(|prefix| overlap(*prefix, route.destination));
+        let is_gone = |peer| route.is_blackhole || !ownership.nodes.contains_key(&peer);
+        route.target != interface
+            && ledger
+                .owner(&self.table, route)
+                .is_some_and(|peer| peer == ownership.me || (is_gone(peer) && is_needed()))
     }
 
     /// The routes to other targets that a route for `prefix` would compete with. One for the whole pod range or more,

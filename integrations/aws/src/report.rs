@@ -109,7 +109,7 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn write(&self, socket: &Path) -> io::Result<()> {
+    fn write(&self, socket: &Path) -> io::Result<()> {
         let path = VpcRoutes::path(socket);
         let new = path.with_extension("new");
         fs::write(&new, serde_json::to_vec(&*self.0.borrow())?)?;

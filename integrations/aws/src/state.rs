@@ -17,7 +17,8 @@ const MAX_LEDGER_BYTES: u64 = 32 << 20;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Stored {
-    /// This node's interface, for a purge without `meshd`.
+    /// This node and its interface, for a purge without `meshd`.
+    peer: Option<PeerId>,
     interface: Option<String>,
     routes: Vec<(RouteKey, PeerId)>,
 }
@@ -25,6 +26,7 @@ struct Stored {
 /// The ledger and its file.
 #[derive(Debug)]
 pub(crate) struct State {
+    pub(crate) peer: Option<PeerId>,
     pub(crate) interface: Option<String>,
     pub(crate) ledger: Ledger,
     directory: PathBuf,
@@ -58,13 +60,27 @@ impl State {
         };
         let mut ledger = Ledger::default();
         saved.routes.iter().for_each(|(key, peer)| ledger.insert(key.clone(), *peer));
-        Ok(Self { interface: saved.interface.clone(), ledger, directory: directory.to_owned(), saved, lock: None })
+        Ok(Self {
+            peer: saved.peer,
+            interface: saved.interface.clone(),
+            ledger,
+            directory: directory.to_owned(),
+            saved,
+            lock: None,
+        })
+    }
+
+    /// The recorded routes to this node, including those that EC2 does not list yet.
+    pub(crate) fn own_routes(&self) -> impl Iterator<Item = &RouteKey> {
+        self.ledger.routes().filter_map(|(key, peer)| {
+            (Some(peer) == self.peer || Some(&key.interface) == self.interface.as_ref()).then_some(key)
+        })
     }
 
     /// Makes any changes durable.
     pub(crate) fn save(&mut self) -> Result<(), Error> {
         let routes = self.ledger.routes().map(|(key, peer)| (key.clone(), peer)).collect();
-        let current = Stored { interface: self.interface.clone(), routes };
+        let current = Stored { peer: self.peer, interface: self.interface.clone(), routes };
         if self.lock.is_none() || current == self.saved {
             return Ok(());
         }

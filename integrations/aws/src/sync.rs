@@ -1,6 +1,6 @@
 //! One synchronisation: reads the tables, finds the interfaces and executes a plan for each table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -18,12 +18,26 @@ use crate::table::{Interface, Origin, Route, Table};
 /// Changes are unconditional, so a longer run of them stops to read the tables and the ownership again.
 const MAX_READ_AGE: Duration = Duration::from_secs(10);
 
+/// A table that was full is tried again after this many intervals, or as soon as it has fewer routes.
+const QUOTA_INTERVALS: u32 = 5;
+
+/// What EC2's answers mean for later synchronisations. Each entry has the time at which it expires.
+#[derive(Debug, Default)]
+pub(crate) struct Cooldowns {
+    /// The quotas that tables have reached.
+    quotas: BTreeMap<String, ([usize; 2], Instant)>,
+    /// Routes that may have been deleted or replaced. An outdated read could hide that they are another node's by now.
+    uncertain: BTreeMap<(String, IpNet), Instant>,
+}
+
 /// The inputs and the result of one synchronisation.
 pub(crate) struct Pass<'a> {
     pub(crate) flags: &'a Flags,
     pub(crate) ownership: &'a Ownership,
     /// False if all of this node's routes are to be removed.
     pub(crate) wants_routes: bool,
+    pub(crate) interval: Duration,
+    pub(crate) cooldowns: &'a mut Cooldowns,
     pub(crate) ec2: &'a mut Ec2,
     pub(crate) state: &'a mut State,
     pub(crate) summary: &'a mut Summary,
@@ -34,6 +48,8 @@ impl Pass<'_> {
     pub(crate) async fn run(&mut self) -> Result<(), Error> {
         let tables = self.read_tables().await?;
         let now = Instant::now();
+        self.cooldowns.quotas.retain(|_, (_, until)| now < *until);
+        self.cooldowns.uncertain.retain(|_, until| now < *until);
         let (flags, ownership) = (self.flags, self.ownership);
         let configured: Vec<_> = tables.iter().filter(|table| flags.route_table.contains(&table.id)).collect();
         if tables.is_empty() || (configured.is_empty() && self.wants_routes) {
@@ -45,14 +61,14 @@ impl Pass<'_> {
             Some(id) if !self.wants_routes => (id, None, Vec::new()),
             _ => {
                 let own = self.own_interface(&configured).await?;
-                let prefixes = if self.wants_routes { self.prefixes_for(&own) } else { Vec::new() };
+                let prefixes = if self.wants_routes { self.prefixes_for(&own, &configured) } else { Vec::new() };
                 (own.id, Some(own.vpc), prefixes)
             }
         };
         let unidentified = tables.iter().flat_map(|table| self.state.ledger.unidentified(table, ownership));
         let unidentified = Vec::from_iter(unidentified.filter(|id| *id != interface).collect::<BTreeSet<_>>());
         let others = self.ec2.interfaces("network-interface-id", &unidentified).await?;
-        self.state.interface = Some(interface.clone());
+        (self.state.peer, self.state.interface) = (Some(ownership.me), Some(interface.clone()));
         self.summary.interface.clone_from(&interface);
 
         for table in tables {
@@ -63,21 +79,20 @@ impl Pass<'_> {
                 continue;
             }
             self.state.ledger.observe(&table, ownership, &interface, &others, now);
+            let own_limit = flags.max_routes.map_or(usize::MAX, usize::from);
             let goal = Goal {
                 ownership,
                 prefixes: if is_configured { &prefixes } else { &[] },
                 interface: &interface,
-                max_routes: flags.max_routes.map_or(usize::MAX, usize::from),
+                max_routes: self.cooldowns.quotas.get(&id).map_or([own_limit; 2], |(limits, _)| *limits),
                 // A node that is being turned off leaves other members' routes to the rest.
-                grace: if is_configured && self.wants_routes { flags.interval() } else { Duration::MAX },
+                grace: if is_configured && self.wants_routes { self.interval } else { Duration::MAX },
                 now,
             };
             if let Err(error) = self.execute(goal, table).await {
                 self.summary.fail(&error);
             }
-            if !is_configured
-                && !self.state.ledger.routes().any(|(key, _)| key.table == id && key.interface == interface)
-            {
+            if !is_configured && !self.state.own_routes().any(|key| key.table == id) {
                 self.state.ledger.forget_table(&id);
             }
         }
@@ -106,13 +121,18 @@ impl Pass<'_> {
 
     /// The configured interface, or the one in the tables' VPC with an underlay address of this host.
     async fn own_interface(&mut self, tables: &[&Table]) -> Result<Interface, Error> {
+        let is_local = |address: &IpAddr| UdpSocket::bind((*address, 0)).is_ok();
         if let Some(id) = &self.flags.interface {
             let found = self.ec2.interfaces("network-interface-id", std::slice::from_ref(id)).await?;
-            return found.into_iter().find(|found| found.id == *id).ok_or(Error::NoInterface(format!("the ID {id}")));
+            return match found.into_iter().find(|found| found.id == *id) {
+                Some(found) if found.addresses.iter().any(is_local) => Ok(found),
+                Some(_) => Err(Error::OtherInterface(id.clone())),
+                None => Err(Error::NoInterface(format!("the ID {id}"))),
+            };
         }
         // A node also advertises the addresses of NAT devices, whose interfaces must not be chosen.
-        let is_local = |address: &IpAddr| UdpSocket::bind((*address, 0)).is_ok();
-        let addresses: Vec<IpAddr> = self.ownership.own_addresses().iter().copied().filter(is_local).collect();
+        let mut addresses = self.ownership.own_addresses().to_vec();
+        addresses.retain(|address| self.flags.selects(address) && is_local(address));
         for (filter, is_ipv4) in [("addresses.private-ip-address", true), ("ipv6-addresses.ipv6-address", false)] {
             let values = addresses.iter().filter(|address| address.is_ipv4() == is_ipv4).map(IpAddr::to_string);
             let mut found = self.ec2.interfaces(filter, &values.collect::<Vec<_>>()).await?;
@@ -126,8 +146,16 @@ impl Pass<'_> {
     }
 
     /// The prefixes that the interface can receive. Reports what keeps it from receiving others.
-    fn prefixes_for(&mut self, interface: &Interface) -> Vec<IpNet> {
-        let id = &interface.id;
+    fn prefixes_for(&mut self, interface: &Interface, tables: &[&Table]) -> Vec<IpNet> {
+        let Interface { id, subnet, .. } = interface;
+        if tables.iter().flat_map(|table| &table.routes).any(|route| route.is_blackhole && route.target == *id) {
+            self.summary.delays.push(format!("the routes to {id} are blackholes; attach it, or correct --interface"));
+        }
+        if !tables.iter().any(|table| table.is_main || table.subnets.contains(subnet)) {
+            self.summary.notes.push(format!(
+                "this node reaches other subnets only through the overlay; add the table of {subnet} to --route-table"
+            ));
+        }
         if interface.source_dest_check {
             self.summary.problems.push(format!(
                 "the VPC drops pod packets because {id} has the source/destination check enabled; run `aws ec2 \
@@ -148,7 +176,16 @@ impl Pass<'_> {
     async fn execute(&mut self, goal: Goal<'_>, table: Table) -> Result<(), Error> {
         let id = table.id.clone();
         let mut plan = Plan::new(goal, table);
+        for (_, destination) in self.cooldowns.uncertain.keys().filter(|(table, _)| *table == id) {
+            plan.skip(*destination);
+            self.summary.delays.push(format!(
+                "EC2 did not confirm a change of {destination} in {id}; check that this node can reach the EC2 API"
+            ));
+        }
         let result = self.apply(&mut plan, goal, &id).await;
+        if plan.limits() != goal.max_routes {
+            self.cooldowns.quotas.insert(id.clone(), (plan.limits(), goal.now + self.interval * QUOTA_INTERVALS));
+        }
         let mut over_quota = 0;
         for &prefix in goal.prefixes {
             let state = plan.state(&self.state.ledger, prefix);
@@ -172,8 +209,17 @@ impl Pass<'_> {
 
     async fn apply(&mut self, plan: &mut Plan<'_>, goal: Goal<'_>, table: &str) -> Result<(), Error> {
         while let Some(change) = plan.next_change(&self.state.ledger) {
-            if !self.flags.dry_run && !self.summary.changes.is_empty() && goal.now.elapsed() > MAX_READ_AGE {
-                self.summary.is_partial = true;
+            let has_progressed = !self.summary.changes.is_empty();
+            if !self.flags.dry_run
+                && goal.now.elapsed() > MAX_READ_AGE
+                && (has_progressed || change.action != Action::Create)
+            {
+                if !has_progressed {
+                    self.summary
+                        .delays
+                        .push(format!("EC2 answers too slowly to {change} in {table}; raise --interval"));
+                }
+                self.summary.is_partial = has_progressed;
                 break;
             }
             plan.prepare(&mut self.state.ledger, change);
@@ -187,6 +233,11 @@ impl Pass<'_> {
                     Kind::RouteExists | Kind::RouteMissing | Kind::Rejected => {
                         self.summary.delays.push(format!("cannot {change} in {table}: {error}"));
                         Outcome::Rejected
+                    }
+                    Kind::Unavailable if change.action != Action::Create => {
+                        let route = (table.to_owned(), change.destination);
+                        self.cooldowns.uncertain.insert(route, Instant::now() + self.interval);
+                        return Err(error.into());
                     }
                     _ => return Err(error.into()),
                 },

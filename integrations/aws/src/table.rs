@@ -5,12 +5,16 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 /// A VPC route table.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
     /// `rtb-…`
     pub id: String,
     /// `vpc-…`
     pub vpc: String,
+    /// The subnets that are explicitly associated with it.
+    pub subnets: Vec<String>,
+    /// Whether it applies to the subnets without an explicit association.
+    pub is_main: bool,
     /// The routes to a CIDR. Those to a prefix list are left out.
     pub routes: Vec<Route>,
 }
@@ -40,12 +44,14 @@ pub enum Origin {
 }
 
 /// An elastic network interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Interface {
     /// `eni-…`
     pub id: String,
     /// `vpc-…`
     pub vpc: String,
+    /// `subnet-…`
+    pub subnet: String,
     /// Its private IPv4 and its IPv6 addresses.
     pub addresses: Vec<IpAddr>,
     /// Whether the VPC drops packets from and to other addresses.

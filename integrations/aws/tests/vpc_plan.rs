@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use meshwork_aws::ledger::Ledger;
+use meshwork_aws::ledger::{Ledger, RouteKey};
 use meshwork_aws::ownership::{Node, Ownership, aggregate};
 use meshwork_aws::plan::{Action, Goal, Outcome, Plan};
 use meshwork_aws::table::{Interface, Origin, Route, Table};
@@ -29,7 +29,7 @@ fn block(index: usize) -> IpNet {
 
 fn interface(node: u8) -> Interface {
     let addresses = vec![IpAddr::from(Ipv4Addr::new(192, 0, 2, node))];
-    Interface { id: format!("eni-{node}"), vpc: "vpc".into(), addresses, source_dest_check: false, device_index: None }
+    Interface { id: format!("eni-{node}"), vpc: "vpc".into(), addresses, ..Interface::default() }
 }
 
 fn route(destination: IpNet, target: &str) -> Route {
@@ -56,7 +56,7 @@ struct Vpc {
 
 impl Vpc {
     fn new(quota: usize, foreign: &[Route]) -> Self {
-        let table = Table { id: "rtb".into(), vpc: "vpc".into(), routes: foreign.to_vec() };
+        let table = Table { id: "rtb".into(), vpc: "vpc".into(), routes: foreign.to_vec(), ..Table::default() };
         Self { table, quota, ledgers: vec![Ledger::default(); NODES.into()], now: Instant::now() }
     }
 
@@ -73,7 +73,7 @@ impl Vpc {
             ownership: &ownership,
             prefixes,
             interface: &own,
-            max_routes: usize::MAX,
+            max_routes: [usize::MAX; 2],
             grace: INTERVAL,
             now: self.now,
         };
@@ -169,6 +169,14 @@ fn any_node_clears_a_blackhole_that_the_new_owner_leaves() {
     assert!(vpc.sync(0, &new).is_empty(), "the route stays until the removal, and for the grace period");
     vpc.now += INTERVAL;
     assert_eq!(vpc.sync(0, &new), ["delete 10.32.0.128/25"]);
+}
+
+#[test]
+fn a_node_moves_its_routes_from_an_earlier_interface() {
+    let earlier = [route(net("10.32.0.0/25"), "eni-old"), route(net("10.32.0.192/26"), "eni-old")];
+    let mut vpc = Vpc::new(50, &earlier);
+    earlier.iter().for_each(|route| vpc.ledgers[0].insert(RouteKey::of(&vpc.table, route), PeerId([0; 16])));
+    assert_eq!(vpc.sync(0, &halves(0, 1)), ["replace 10.32.0.0/25", "delete 10.32.0.192/26"]);
 }
 
 #[test]
@@ -294,6 +302,7 @@ fn responses_with_other_kinds_of_routes_are_decoded() {
         Route { is_blackhole: true, ..route(net("10.32.0.0/13"), "eni-1") },
         Route { origin: Origin::Propagated, ..route(net("fd00::/64"), "vgw-1") },
     ];
+    assert!(page.items[0].is_main);
     assert_eq!((page.items[0].routes.as_slice(), page.next), (&expected[..], None));
     assert!(xml::tables(&body.as_bytes()[..body.len() / 2]).is_err(), "a truncated table must not look empty");
 

@@ -223,6 +223,7 @@ pub(crate) fn leave(global: &Global, client: &Client, force: bool) -> anyhow::Re
             "cannot leave: some addresses are in use or not transferred; retry with a longer --timeout, or use --force"
         );
     }
+    service::purge_vpc_routes(&paths);
     service::disable(&paths)?;
     if is_running(client) {
         bail!("cannot stop meshd: systemd does not manage it; stop it, then run `meshctl leave --force`");

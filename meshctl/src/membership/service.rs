@@ -88,11 +88,8 @@ pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
     if paths.is_installed(&format!("systemd/system/{DOCKER_UNIT}")) {
         systemctl(&["disable", "--now", DOCKER_SOCKET_UNIT, DOCKER_UNIT])?;
     }
-    if paths.etc("meshwork/mesh-aws.env").exists()
-        && let Err(error) =
-            systemctl(&["disable", "--now", AWS_UNIT]).and_then(|()| systemctl(&["start", AWS_PURGE_UNIT]))
-    {
-        eprintln!("meshctl: warning: {error:#}; delete the VPC routes to this node with `aws ec2 delete-route`");
+    if uses_vpc_routes(paths) {
+        systemctl(&["stop", AWS_UNIT])?;
     }
     systemctl(&["disable", "--now", UNIT])?;
     if paths.is_installed(&format!("systemd/system/{POLICY_UNIT}")) {
@@ -102,6 +99,19 @@ pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
         systemctl(&["daemon-reload"])?;
     }
     Ok(())
+}
+
+/// Removes the node's VPC routes, if it has any. Like the policy controller's, the unit of `mesh-aws` stays enabled.
+pub(super) fn purge_vpc_routes(paths: &InstallPaths) {
+    if uses_vpc_routes(paths)
+        && let Err(error) = systemctl(&["start", AWS_PURGE_UNIT])
+    {
+        eprintln!("meshctl: warning: {error:#}; remove this node's VPC routes with `mesh-aws --purge`");
+    }
+}
+
+fn uses_vpc_routes(paths: &InstallPaths) -> bool {
+    paths.etc("meshwork/mesh-aws.env").exists() && paths.is_installed(&format!("systemd/system/{AWS_UNIT}"))
 }
 
 fn is_active(unit: &str) -> bool {

@@ -22,7 +22,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// A page of five tables with 2,000 routes each takes about a third of this.
+/// A response with five tables with 2,000 routes each takes about a third of this.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const MAX_COMMAND_OUTPUT_BYTES: u64 = 1 << 20;
 

@@ -23,6 +23,8 @@ pub(crate) enum Kind {
     /// A server or network error. The request may have been executed.
     Unavailable,
     Credentials,
+    /// Expiring credentials could not be renewed.
+    Refresh,
     Denied,
     RouteLimit,
     RouteExists,
@@ -38,7 +40,9 @@ impl Kind {
         match self {
             Self::Throttled => "raise --interval, or the account's EC2 request limit",
             Self::Unavailable => "check that this node can reach the EC2 API",
-            Self::Credentials => "attach an IAM role or renew the AWS credentials, and check this node's clock",
+            Self::Credentials | Self::Refresh => {
+                "attach an IAM role or renew the AWS credentials, and check this node's clock"
+            }
             Self::Denied => "allow this action in the IAM policy",
             Self::RouteLimit => "raise the quota of routes per route table",
             Self::RouteExists | Self::RouteMissing => "check what else changes this route table",

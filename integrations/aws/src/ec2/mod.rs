@@ -30,12 +30,20 @@ const API_VERSION: &str = "2016-11-15";
 /// Everything but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// The smallest page that EC2 allows, because one table can have 2,000 routes.
-const TABLES_PER_PAGE: usize = 5;
-const INTERFACES_PER_PAGE: usize = 100;
+/// A kind of listing.
+struct Listing<T> {
+    action: &'static str,
+    /// The largest that EC2 allows, which keeps the number of requests low.
+    page_size: usize,
+    /// Bounds the size of a response. EC2 accepts 200.
+    filter_values: usize,
+    decode: fn(&[u8]) -> Result<Page<T>, DeError>,
+}
 
-/// EC2 accepts 200 filter values in a request.
-const MAX_FILTER_VALUES: usize = 100;
+const TABLES: Listing<Table> =
+    Listing { action: "DescribeRouteTables", page_size: 100, filter_values: 5, decode: xml::tables };
+const INTERFACES: Listing<Interface> =
+    Listing { action: "DescribeNetworkInterfaces", page_size: 1000, filter_values: 100, decode: xml::interfaces };
 
 /// Limits of one listing. A filtered listing can have many empty pages.
 const MAX_PAGES: usize = 500;
@@ -66,6 +74,7 @@ pub(crate) struct Ec2 {
     region: String,
     endpoint: Uri,
     signer: Signer<Credential>,
+    has_had_credentials: bool,
     reporter: Reporter,
 }
 
@@ -93,17 +102,17 @@ impl Ec2 {
             }
         };
         tracing::info!(%region, %endpoint, "using the EC2 API");
-        Ok(Self { signer: signer(&context, &region), context, region, endpoint, reporter })
+        Ok(Self { signer: signer(&context, &region), context, region, endpoint, has_had_credentials: false, reporter })
     }
 
     /// The tables that exist among `ids`. A filter is used because a list of IDs fails as a whole if one is missing.
     pub(crate) async fn tables(&mut self, ids: &[String]) -> Result<Vec<Table>, ApiError> {
-        self.list("DescribeRouteTables", ("route-table-id", ids), TABLES_PER_PAGE, xml::tables).await
+        self.list(TABLES, "route-table-id", ids).await
     }
 
     /// The interfaces for which the filter `name` has one of the `values`.
     pub(crate) async fn interfaces(&mut self, name: &str, values: &[String]) -> Result<Vec<Interface>, ApiError> {
-        self.list("DescribeNetworkInterfaces", (name, values), INTERFACES_PER_PAGE, xml::interfaces).await
+        self.list(INTERFACES, name, values).await
     }
 
     pub(crate) async fn change(&mut self, table: &str, change: Change, interface: &str) -> Result<(), ApiError> {
@@ -125,16 +134,11 @@ impl Ec2 {
     }
 
     /// Reads all pages. Without filter values it sends nothing, since that would list the whole account.
-    async fn list<T>(
-        &mut self,
-        action: &'static str,
-        (name, values): (&str, &[String]),
-        page_size: usize,
-        decode: fn(&[u8]) -> Result<Page<T>, DeError>,
-    ) -> Result<Vec<T>, ApiError> {
+    async fn list<T>(&mut self, listing: Listing<T>, name: &str, values: &[String]) -> Result<Vec<T>, ApiError> {
+        let Listing { action, page_size, filter_values, decode } = listing;
         let malformed = |cause: String| ApiError::new(action, Kind::Malformed, &cause);
         let (mut items, mut pages, mut bytes) = (Vec::new(), 0, 0);
-        for values in values.chunks(MAX_FILTER_VALUES) {
+        for values in values.chunks(filter_values) {
             let mut form = field("MaxResults", &page_size.to_string()) + &field("Filter.1.Name", name);
             form.extend(
                 values.iter().zip(1..).map(|(value, number)| field(&format!("Filter.1.Value.{number}"), value)),
@@ -185,7 +189,7 @@ impl Ec2 {
         }
     }
 
-    async fn send(&self, action: &'static str, body: Bytes) -> Result<Bytes, ApiError> {
+    async fn send(&mut self, action: &'static str, body: Bytes) -> Result<Bytes, ApiError> {
         let failed = |kind, cause: String| ApiError::new(action, kind, &cause);
         let request = Request::post(self.endpoint.clone())
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded; charset=utf-8")
@@ -194,7 +198,10 @@ impl Ec2 {
             .body(body);
         let (mut head, body) = request.map_err(|error| failed(Kind::Malformed, error.to_string()))?.into_parts();
         let signed = self.signer.sign(&mut head, None).await;
-        signed.map_err(|error| failed(Kind::Credentials, format!("found no usable credentials ({error})")))?;
+        // A source that has worked, such as the metadata service, may be down briefly.
+        let kind = if self.has_had_credentials { Kind::Refresh } else { Kind::Credentials };
+        signed.map_err(|error| failed(kind, format!("found no usable credentials ({error})")))?;
+        self.has_had_credentials = true;
         let response = self.context.http_send(Request::from_parts(head, body)).await;
         let response = response.map_err(|error| failed(Kind::Unavailable, format!("{}: {error}", self.endpoint)))?;
         if response.status().is_success() {

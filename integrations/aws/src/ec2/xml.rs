@@ -54,6 +54,15 @@ struct TableItem {
     route_table_id: String,
     vpc_id: String,
     route_set: Set<RouteItem>,
+    #[serde(default)]
+    association_set: Set<Association>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Association {
+    subnet_id: Option<String>,
+    main: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -83,6 +92,8 @@ struct InterfacesResponse {
 struct InterfaceItem {
     network_interface_id: String,
     vpc_id: String,
+    #[serde(default)]
+    subnet_id: String,
     source_dest_check: Option<bool>,
     attachment: Option<Attachment>,
     #[serde(default)]
@@ -125,6 +136,8 @@ pub fn tables(body: &[u8]) -> Result<Page<Table>, DeError> {
     let table = |item: TableItem| Table {
         id: item.route_table_id,
         vpc: item.vpc_id,
+        is_main: item.association_set.item.iter().any(|association| association.main == Some(true)),
+        subnets: item.association_set.item.into_iter().filter_map(|association| association.subnet_id).collect(),
         routes: item.route_set.item.into_iter().filter_map(route).collect(),
     };
     Ok(page(response.route_table_set.item.into_iter().map(table), response.next_token))
@@ -141,6 +154,7 @@ pub fn interfaces(body: &[u8]) -> Result<Page<Interface>, DeError> {
         Interface {
             id: item.network_interface_id,
             vpc: item.vpc_id,
+            subnet: item.subnet_id,
             addresses: addresses.filter_map(|address| address.private_ip_address.or(address.ipv6_address)).collect(),
             source_dest_check: item.source_dest_check.unwrap_or(true),
             device_index: item.attachment.and_then(|attachment| attachment.device_index),

@@ -115,6 +115,7 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
 
     let planned = run(host, &format!("{flags} --dry-run"), 0);
     assert!(planned.contains(&format!("{table}: create {} via {}", HALVES[1], cloud.interface(host))), "{planned}");
+    assert!(planned.contains("add the table of subnet-"), "{planned}");
     assert!(cloud.behaviour().changes.is_empty() && !host.state().join("aws").exists());
 
     // The table's local route counts.
@@ -131,6 +132,7 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
     let form = format!("CreateSubnet&VpcId={}&CidrBlock=198.19.0.0/24", second_vpc(&cloud));
     let form = format!("CreateNetworkInterface&SubnetId={}", element(&cloud.ec2(&form), "subnetId").unwrap());
     let stranger = element(&cloud.ec2(&form), "networkInterfaceId").unwrap().to_owned();
+    assert!(run(host, &format!("{flags} --dry-run --interface {stranger}"), 1).contains("none of this host's"));
     cloud.behaviour().terminated.push(stranger.clone());
     let changes = cloud.behaviour().changes.clone();
     for (destination, target) in [(HALVES[1], &stranger), ("10.41.0.0/24", &cloud.gateway), ("10.33.0.0/24", &stranger)]
@@ -162,9 +164,12 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
     host.restart().unwrap();
     wait_for_routes(&cloud, &other, || complete.clone());
     stop(agent);
+    cloud.behaviour().fixed = Some(proxy::error(403, "UnauthorizedOperation"));
     let _agent = spawn(host, "--withdraw");
-    wait_for_routes(&cloud, &other, || empty.clone());
-    wait_for_status(host, 0, "because of --withdraw");
+    wait_for_status(host, 1, "3 installed");
+    cloud.behaviour().fixed = None;
+    wait_for_status(host, 0, "withdrawal complete");
+    assert_eq!(cloud.routes(&other), empty);
 }
 
 #[test]
@@ -179,7 +184,7 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
 
     // Reads lag behind the writes, which are throttled at first.
     let outdated = cloud.ec2(&format!("DescribeRouteTables&RouteTableId.1={table}"));
-    cloud.behaviour().outdated = Some(outdated);
+    cloud.behaviour().outdated = Some(outdated.clone());
     cloud.behaviour().failures.extend([
         ("DescribeRouteTables", 400, "RequestExpired"),
         ("DescribeRouteTables", 500, "InternalError"),
@@ -229,8 +234,17 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
     let ledger = host.state().join("aws/routes.json");
     fs::write(&ledger, &fs::read(&ledger).unwrap()[..40]).unwrap();
     assert!(run(host, "--purge", 1).contains("move it away"));
+    let agent = spawn(host, &flags);
+    wait_for_status(host, 1, "move it away");
     fs::remove_file(ledger).unwrap();
-    run(host, &format!("{flags} --purge"), 0);
+    wait_for_status(host, 0, "3 installed");
+    stop(agent);
+    // The purge outlasts reads that do not list the routes yet.
+    cloud.behaviour().outdated = Some(outdated);
+    let mut purge = spawn(host, "--purge");
+    cloud.wait_for_syncs(&[host]);
+    cloud.behaviour().outdated = None;
+    assert!(purge.wait_for_end(DEADLINE).unwrap().success());
     assert_eq!(cloud.routes(&table).into_values().collect::<Vec<_>>(), ["local"]);
     wait_until_healthy(host);
 }
@@ -261,6 +275,9 @@ fn check_settings(cloud: &Cloud, host: &Host, flags: &str) {
     let elsewhere = cloud.create_table(&second_vpc(cloud));
     for (words, code, expected) in [
         (String::new(), 2, "set --route-table"),
+        ("--purge".to_owned(), 2, "no record of any routes"),
+        (format!("{flags} --node-subnet 192.0.2.0/24"), 0, "outside --node-subnet"),
+        (format!("{flags} --node-subnet 192.0.2.0/24,198.18.0.0/16"), 0, "create"),
         ("--route-table rtb-*".to_owned(), 2, "expected an ID"),
         (format!("{flags} --region us-east-1a"), 2, "expected a region"),
         (format!("{flags} --endpoint ftp://127.0.0.1"), 2, "must use https"),
