@@ -16,8 +16,7 @@ use quick_xml::DeError;
 use reqsign_aws_v4::{Credential, DefaultCredentialProvider, IMDSv2RegionProvider, RequestSigner, SharedConfig};
 use reqsign_core::{Context, Signer};
 
-pub use self::error::ApiError;
-pub(crate) use self::error::Kind;
+pub(crate) use self::error::{ApiError, Kind};
 use self::xml::Page;
 use crate::error::Error;
 use crate::flags::{self, Flags};
