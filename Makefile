@@ -101,6 +101,8 @@ test-k8s: test-build
 # Runs upstream's network test suites on that cluster, or resumes a run; see docs/development/conformance.md. Not part of CI.
 CONFORMANCE ?=
 conformance: export MESHWORK_CONFORMANCE = $(CONFORMANCE)
+# PROXY=meshwork removes kube-proxy and enables the service proxy.
+conformance: export MESHWORK_CONFORMANCE_PROXY = $(PROXY)
 conformance: test-build
 	@scripts/setup conformance
 	mkdir -p .cache/conformance
@@ -179,6 +181,11 @@ bench: build
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-load --results docs/development/results/LOAD.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
 
+# Compares native routing with plain routing on hosts without Meshwork.
+.PHONY: bench-native
+bench-native: build
+	$(ROOT) $(BIN)/meshlab bench --native --rounds 15
+
 # Compares the cost of each packet processing step with the recorded baseline.
 bench-micro:
 	scripts/micro
@@ -195,6 +202,27 @@ bench-watches:
 	scripts/build dev $(TEST_BIN)
 	earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries)) && export MESHWORK_EARLIER="$$earlier" && \
 		MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo test --locked -p meshwork-lab --bench watches
+
+# Compares the service proxy with kube-proxy's nftables mode at SERVICES Services. PROFILE=dev uses debug binaries.
+SERVICES ?= 10000
+.PHONY: bench-services
+bench-services:
+	@scripts/setup build apiserver
+	scripts/build $(PROFILE) $(TARGET)/bench-bin
+	MESHWORK_BENCH_SERVICES=$(SERVICES) MESHWORK_BIN=$(abspath $(TARGET)/bench-bin) $(TEST_RUNNER) \
+		cargo test --locked --workspace --bench services
+
+# Measures the eBPF prototypes against nftables and compares their verdicts; see docs/design/ebpf.md. Needs Linux 6.6.
+.PHONY: bench-ebpf
+bench-ebpf:
+	@scripts/setup ebpf
+	scripts/build dev $(TEST_BIN)
+	mkdir -p $(TARGET)/bpf
+	for program in socket_lb redirect; do \
+		clang -O2 -g -target bpf -mcpu=v3 -Wall -Wextra -Werror -I/usr/include/$$(cc -print-multiarch) \
+			-c testing/ebpf/bpf/$$program.c -o $(TARGET)/bpf/$$program.o || exit; \
+	done
+	MESHWORK_BIN=$(TEST_BIN) $(ROOT) $(TARGET)/debug/meshwork-ebpf-prototypes --objects $(TARGET)/bpf $(BENCH)
 
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build

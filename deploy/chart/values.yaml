@@ -36,6 +36,10 @@ ipamRecovery: ""
 # reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
+# Route pod traffic without encapsulation or encryption where the network delivers pod addresses; see
+# docs/guides/native-routing.md. It needs settings.MESHD_ENCRYPTION: trusted or "off".
+nativeRouting: false
+
 # Networks that every node of this cluster makes reachable from the mesh, such as [10.1.0.0/16]; see
 # docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
 advertiseRoutes: []
@@ -44,12 +48,48 @@ routeKeepSource: false
 # Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
 acceptRoutes: []
 
+# Announce pod prefixes and Service addresses to routers; see docs/guides/bgp.md. BGP is off without peers.
+bgp:
+  # Each has an address and an as, and optionally localAs, nodes (subnets or node names), passwordKey, multihop, communities,
+  # source, nextHops and port. For example:
+  #   - { address: 10.1.0.1, as: 64601, localAs: 64701, nodes: [10.1.0.0/24], passwordKey: rack1 }
+  peers: []
+  # The nodes' AS number, for peers without localAs. Quote asdot notation.
+  as: ""
+  # Required consent: these CIDRs outside the mesh may reach the announced addresses, unencrypted.
+  allowUnencrypted: []
+  # These may reach only external IPs and LoadBalancer addresses.
+  allowUnencryptedServices: []
+  communities: []
+  # A Secret in this namespace with the TCP MD5 passwords, under the peers' passwordKey.
+  passwordSecret: ""
+  # Announce the Service addresses of each kind that lie in these ranges.
+  clusterIPs: []
+  externalIPs: []
+  loadBalancerIPs: []
+  # Announce only Service addresses.
+  noPods: false
+  # In seconds; 30 and 120 by default. A restartTime of 0 disables graceful restart.
+  holdTime: ""
+  restartTime: ""
+
 # For networks that block UDP; see docs/guides/tcp-fallback.md.
 tcpFallback:
   # Accept members on this TCP port of every node, such as 443. 0 disables the listener.
   port: 0
   # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT. It also applies to `join`.
   proxySecret: ""
+
+# Implement Services in place of kube-proxy; see docs/guides/service-proxy.md.
+serviceProxy:
+  enabled: false
+  # Required with `enabled`: where nodes reach the API server without the `kubernetes` Service, as HOST:PORT or as the URL
+  # that `kubectl cluster-info` prints.
+  apiServer: ""
+  # Serve node ports on the host's addresses in these CIDRs, instead of on the addresses of the Node object.
+  nodePortAddresses: []
+  # The port of /healthz for load balancers. 0 disables it.
+  healthPort: 10256
 
 # Route each node's pod addresses in AWS VPC route tables, for native routing; see docs/guides/aws-vpc.md.
 aws:

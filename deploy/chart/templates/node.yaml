@@ -30,6 +30,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
@@ -68,12 +69,16 @@ spec:
         command: [/bin/meshd, --takeover=if-any]
         envFrom: [{ configMapRef: { name: meshwork } }]
         env:
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_CONFIG, value: /run/meshwork/node.toml }
         - { name: MESHD_IPAM_ELECT, value: /bin/mesh-elect }
         {{- with .Values.nodeEncryption }}
         - { name: MESHD_NODE_ENCRYPTION, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.nativeRouting }}
+        - { name: MESHD_NATIVE_ROUTING, value: {{ quote . }} }
         {{- end }}
         {{- with .Values.advertiseRoutes }}
         - { name: MESHD_ADVERTISE_ROUTE, value: {{ join "," . | quote }} }
@@ -89,6 +94,18 @@ spec:
         {{- end }}
         {{- with (.Values.tcpFallback).proxySecret }}
         - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+        {{- end }}
+        {{- if (.Values.serviceProxy).enabled }}
+        - { name: MESHD_SERVICE_PROXY, value: "true" }
+        {{- with .Values.serviceProxy.nodePortAddresses }}
+        - { name: MESHD_NODE_PORT_ADDRESS, value: {{ join "," . | quote }} }
+        {{- end }}
+        {{- if hasKey .Values.serviceProxy "healthPort" }}
+        - { name: MESHD_SERVICE_PROXY_HEALTH_PORT, value: {{ quote .Values.serviceProxy.healthPort }} }
+        {{- end }}
+        {{- end }}
+        {{- if (.Values.bgp).peers }}
+        {{- include "bgp-variables" .Values.bgp | trim | nindent 8 }}
         {{- end }}
         {{- with .Values.ipamRecovery }}
         - { name: MESHD_IPAM_RECOVERY, value: {{ quote . }} }
@@ -140,6 +157,9 @@ spec:
         - { name: xtables-lock, mountPath: /run/xtables.lock }
         - { name: tun, mountPath: /dev/net/tun }
         - { name: settings, mountPath: /host/proc/sys/net }
+        {{- if (.Values.bgp).passwordSecret }}
+        - { name: bgp-passwords, mountPath: /etc/meshwork/bgp, readOnly: true }
+        {{- end }}
         # Pod network namespaces, to detect deleted pods.
         - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer, readOnly: true }
       # Adds and removes peers as Nodes change, and installs the CNI configuration once meshd is ready.
@@ -152,6 +172,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
@@ -217,3 +238,7 @@ spec:
       - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
       - { name: settings, hostPath: { path: /proc/sys/net, type: Directory } }
       - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
+      {{- with (.Values.bgp).passwordSecret }}
+      # Optional, so that a missing Secret fails the sessions and not the pod network.
+      - { name: bgp-passwords, secret: { secretName: {{ quote . }}, defaultMode: 0400, optional: true } }
+      {{- end }}

@@ -29,6 +29,9 @@ pub(crate) const INTERFACE: &str = "eth";
 /// The namespace of reservations, so that policies do not take them for pods of `default` or of the network.
 const RESERVED_NAMESPACE: &str = "meshwork-reserved";
 
+/// The network of a lease whose container has a second interface that policy does not cover. `mesh-npc` reports such leases.
+const POLICY_BYPASS_NETWORK: &str = "Docker (published ports)";
+
 /// How long a container's start waits for `meshd`. It covers a restart, but does not hold up dockerd for long.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,9 +70,19 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
         if let Some(address) = requested {
             release_stale(driver, address)?;
         }
-        let reserve = |address| reserve(driver, &key, &network, address);
-        previous.and_then(|address| reserve(Some(address)).ok()).map_or_else(|| reserve(requested), Ok)
+        if let Some(address) = previous {
+            // meshd may have been down when the container stopped.
+            release_leaked(driver)?;
+            match reserve(driver, &key, &network, Some(address)).map_err(Error::classify) {
+                Err(error) if !error.is_temporary() => tracing::info!(%error, "a container gets a new address"),
+                reserved => return reserved,
+            }
+        }
+        reserve(driver, &key, &network, requested)
     });
+    if let Ok(address) = &reserved {
+        lock(&driver.released).retain(|old| old.address != *address);
+    }
     match reserved {
         Ok(address) => driver.store.update_endpoint(&key, |endpoint| endpoint.address = Some(address))?,
         Err(_) => driver.store.update(|state| drop(state.endpoints.remove(&key)))?,
@@ -120,8 +133,10 @@ pub(crate) fn lease(
     address: Option<Ipv4Addr>,
     netns: &str,
     pod: &PodIdentity,
+    bypasses_policy: bool,
 ) -> Result<Lease> {
     let request = LeaseRequest {
+        network: Some(lease_network(network, bypasses_policy).to_owned()),
         interface: INTERFACE.to_owned(),
         netns: netns.to_owned(),
         pod: pod.clone(),
@@ -132,12 +147,21 @@ pub(crate) fn lease(
     Ok(driver.mesh.post("/v1/pods", &request)?)
 }
 
-/// Retries while `meshd` is starting.
+/// What a lease names as its network. It tells the other daemons how to treat the container.
+pub(crate) fn lease_network(network: &Network, bypasses_policy: bool) -> &'static str {
+    match (network.internal, bypasses_policy) {
+        (true, _) => INTERNAL_NETWORK,
+        (false, true) => POLICY_BYPASS_NETWORK,
+        (false, false) => "Docker",
+    }
+}
+
+/// Retries while `meshd` is starting or an address is being released.
 pub(crate) fn when_ready<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         match attempt().map_err(Error::classify) {
-            Err(Error::NotReady(_)) if Instant::now() < deadline => thread::sleep(READY_POLL_INTERVAL),
+            Err(error) if error.is_temporary() && Instant::now() < deadline => thread::sleep(READY_POLL_INTERVAL),
             result => return result,
         }
     }
@@ -174,7 +198,7 @@ fn reservation(key: &str, network: &Network, address: Option<Ipv4Addr>) -> Lease
         claim: address.is_some(),
         pool: Some(network.pool_name()),
         mtu: network.mtu,
-        network: Some(if network.internal { INTERNAL_NETWORK } else { "Docker" }.to_owned()),
+        network: Some(lease_network(network, false).to_owned()),
         address_only: false,
         masquerade: !network.internal,
     }
@@ -187,11 +211,15 @@ fn release_lease(driver: &Driver, key: &str, interface: Option<&str>) -> Result<
 
 /// Frees an address whose release was missed, because the host crashed or a daemon was down.
 fn release_stale(driver: &Driver, address: Ipv4Addr) -> Result<()> {
-    let holder = driver.store.find_endpoint(|endpoint| endpoint.address == Some(address) && endpoint.joined.is_some());
-    if let Some((key, endpoint)) = holder
-        && !link::exists(&key, &endpoint)?
-    {
-        forget(driver, &key, &endpoint)?;
+    if let Some((key, endpoint)) = driver.store.find_endpoint(|endpoint| endpoint.address == Some(address)) {
+        // dockerd deletes its record of an endpoint before it releases the address, and may exit in between. A release that
+        // is merely late would remove the address's next endpoint, so this one must not be forgotten yet.
+        if endpoint.joined.is_none() {
+            return Err(Error::AddressPending(address));
+        }
+        if !link::exists(&key, &endpoint)? {
+            forget(driver, &key, &endpoint)?;
+        }
     }
     release_leaked(driver).map(drop)
 }
@@ -209,9 +237,8 @@ fn previous_address(driver: &Driver, gateway: Ipv4Addr) -> Option<Ipv4Addr> {
     let with =
         |state| Vec::from_iter(candidates.iter().zip(&locks).filter(|(_, is)| **is == state).map(|(old, _)| old));
     let (removed, locked) = (with(None), with(Some(true)));
-    let starting = locked.first().copied().filter(|_| locked.len() == 1);
-    lock(&driver.released).retain(|old| !removed.contains(&old) && Some(old) != starting);
-    starting.map(|old| old.address)
+    lock(&driver.released).retain(|old| !removed.contains(&old));
+    locked.first().filter(|_| locked.len() == 1).map(|old| old.address)
 }
 
 fn parse_address(text: &str) -> Result<Option<Ipv4Addr>> {

@@ -156,6 +156,10 @@ pub(crate) enum Command {
     ///
     /// With --wait, waits until a route is up or advertised and no problem is reported.
     Routes,
+    /// List BGP sessions and announced prefixes
+    ///
+    /// With --wait, waits until every session is established.
+    Bgp,
     /// List floating addresses, their holders and the pods that declare them
     ///
     /// With --wait, waits until every floating address has a holder.
@@ -287,7 +291,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<PolicyCommand>,
     },
-    /// List exported services and their endpoints
+    /// List exported services, the service proxy's frontends, and their endpoints
     Services,
     /// Export a service to the mesh, or remove an export
     Service {

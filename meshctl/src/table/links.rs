@@ -87,7 +87,8 @@ pub(crate) fn paths(report: &PathsReport, width: Width) -> String {
     ];
     let wide_only = ["JITTER", "CIPHER", "HANDSHAKE", "SENT", "RECEIVED", "CANDIDATES"];
     let table = |paths: &[&Path]| columns_for(width, header, &wide_only, paths.iter().copied().map(row));
-    by_cluster(&response.paths, |path| &path.cluster, table)
+    let outside = report.bgp.as_ref().map(|bgp| format!("outside the mesh (BGP): {}\n", super::bgp::summary(bgp)));
+    by_cluster(&response.paths, |path| &path.cluster, table) + &outside.unwrap_or_default()
 }
 
 /// Measurements older than this many seconds are shown with their age.
@@ -105,11 +106,12 @@ fn candidate(candidate: &CandidatePath, name: impl Fn(&PeerId) -> String) -> Str
     format!("{hop} {time}{}", old.unwrap_or_default())
 }
 
-/// `direct 203.0.113.5:6783`, `vxlan 203.0.113.5:6784`, `relay via a1b2c3d4(node-1)`.
+/// `direct 203.0.113.5:6783`, `vxlan 203.0.113.5:6784`, `native 203.0.113.5`, `relay via a1b2c3d4(node-1)`.
 pub(crate) fn route(path: &Path, name: impl Fn(&PeerId) -> String) -> String {
     let kind = variant_name(&path.kind);
     match (path.kind, path.endpoint) {
         (PathKind::Relay, _) => format!("{kind} via {}", list(path.via.iter().map(name))),
+        (_, Some(endpoint)) if path.is_native() => format!("native {}", endpoint.ip()),
         (_, Some(endpoint)) => format!("{kind} {endpoint}"),
         (_, None) => kind,
     }

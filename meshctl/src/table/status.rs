@@ -28,6 +28,12 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
+    if let Some(proxy) = &report.service_proxy {
+        text.service("proxy");
+        text.line("Status", if proxy.synced { "ready" } else { "waiting for the API server" });
+        let counts = format!("{} ({} frontends, {} backends)", proxy.services, proxy.frontends, proxy.backends);
+        text.line("Services", counts);
+    }
     if let Some(routes) = &report.vpc_routes {
         vpc_routes(&mut text, routes);
     }
@@ -42,9 +48,12 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.line("Encryption", &response.encryption);
     text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
     text.lines("NodeEncryption", report.node_encryption.map(enabled));
+    let native = report.native_routing.map(|native| format!("{} of {} eligible peers", native.routed, native.eligible));
+    text.lines("NativeRouting", native);
     text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
     text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
+    text.lines("BGP", report.bgp.as_ref().map(super::bgp::summary));
     text.line("Overlay", list(&response.overlay));
     text.line("Exposed", if response.exposed { "yes" } else { "no" });
     text.line("MTU", response.mtu.to_string());

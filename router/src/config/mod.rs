@@ -2,6 +2,8 @@
 //!
 //! [`flags`] declares the settings. Invalid or contradictory values are rejected here, before the host is modified.
 
+mod bgp;
+mod bgp_peer;
 mod datapath;
 mod defaults;
 mod dns;
@@ -10,12 +12,14 @@ mod flags;
 mod help;
 mod host;
 mod migration;
+mod native_routing;
 mod node_encryption;
 mod pods;
 mod proxy;
 mod recovery;
 mod resolve;
 mod ring_start;
+mod service_proxy;
 mod subnet_routes;
 mod tcp_fallback;
 
@@ -27,6 +31,10 @@ use meshwork_api::policy::PolicyWait;
 use meshwork_ipam::Pools;
 use meshwork_wire::record::Encryption;
 
+pub(crate) use bgp::{BgpConfig, OutsideAccess};
+#[doc(hidden)]
+pub use bgp_peer::check_bgp_peer;
+pub(crate) use bgp_peer::{BgpPeer, NodeSelector};
 pub use datapath::{DatapathSettings, Dscp, PortSpreading};
 pub use defaults::*;
 pub use dns::is_for_dns;
@@ -37,6 +45,7 @@ pub use pods::PodSettings;
 pub(crate) use proxy::Proxy;
 pub use recovery::{IpamRecovery, RecoverySettings};
 pub use ring_start::{RingStart, SeedName};
+pub(crate) use service_proxy::{ServiceProxyConfig, ServiceProxySettings};
 #[doc(hidden)]
 pub use subnet_routes::canonical_accept_rule;
 pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, SubnetSettings};

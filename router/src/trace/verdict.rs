@@ -8,7 +8,9 @@ use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStatus,
 
 use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
+use super::kube_proxy::ON_THIS_NODE;
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
+use crate::datapath::kernel::{TUN_NAME, is_ours};
 use crate::health::packet::Protocol;
 use crate::rpc::RpcError;
 
@@ -20,7 +22,7 @@ pub(super) struct Evidence {
     pub(super) mtu: u16,
     pub(super) source: Endpoint,
     pub(super) at_source: Observation,
-    /// The exported Service that the probe was addressed to.
+    /// The exported or proxied Service that the probe was addressed to.
     pub(super) service: Option<String>,
     /// Who has the destination address after translation.
     pub(super) target: Option<Endpoint>,
@@ -126,8 +128,9 @@ impl Evidence {
         }
         passed(request, node, false).map_err(|mut step| {
             if step.cause == Some(Cause::NoEndpoints) && self.service.is_some() {
-                step.detail =
-                    format!("{service} has no ready endpoint for {} to {to}", flow.protocol.name().to_uppercase());
+                let place = if step.detail.ends_with(ON_THIS_NODE) { ON_THIS_NODE } else { "" };
+                let protocol = flow.protocol.name().to_uppercase();
+                step.detail = format!("{service} has no ready endpoint{place} for {protocol} to {to}");
             }
             step
         })?;
@@ -229,7 +232,12 @@ impl Evidence {
                         format!("if a direct path is expected, test it with `meshctl trace {source} {address} --udp`"),
                     )
             }
-            PathKind::Vxlan => step(format!("to {target} over VXLAN, unencrypted{rtt}")),
+            // With native routing, the path depends on the packet's addresses.
+            PathKind::Vxlan => step(match &request.end {
+                End::Mesh(name) if !is_ours(name) => format!("to {target} by native routing, unencrypted{rtt}"),
+                End::Mesh(name) if name == TUN_NAME => format!("to {target} through the tunnel, encrypted"),
+                _ => format!("to {target} over VXLAN, unencrypted{rtt}"),
+            }),
             PathKind::Direct => step(format!("to {target}{over}, direct and encrypted{rtt}")),
         }
     }
@@ -270,7 +278,13 @@ impl Evidence {
             Kind::Reset | Kind::PortUnreachable | Kind::Prohibited | Kind::Unreachable => {
                 step.failed(Cause::Rejected, format!("check the firewall and routes of {sender}"))
             }
-            _ => Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} came back", kind.name())),
+            _ => {
+                let fate = match &reply.end {
+                    End::Outside(interface) => format!("left through {interface}, unencrypted"),
+                    _ => "came back".to_owned(),
+                };
+                Step::ok(Stage::Reply, self.source_node(), format!("{} from {sender} {fate}", kind.name()))
+            }
         })
     }
 

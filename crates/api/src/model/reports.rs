@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{Paths, PeerName, Removed, Status, TcpFallback};
+use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
 use crate::vpc::VpcRoutes;
 
 /// `GET /v1/status`
@@ -26,6 +26,9 @@ pub struct StatusReport {
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
+    /// BGP sessions and prefixes; absent while BGP is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<BgpSummary>,
     /// The state of `mesh-aws`; absent if it is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vpc_routes: Option<VpcRoutes>,
@@ -35,6 +38,12 @@ pub struct StatusReport {
     /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
     #[serde(default)]
     pub policy_controller: Option<bool>,
+    /// The service proxy; absent if it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_proxy: Option<crate::service_proxy::ProxySummary>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native_routing: Option<NativeSummary>,
 }
 
 impl From<Status> for StatusReport {
@@ -45,9 +54,12 @@ impl From<Status> for StatusReport {
             node_encryption: None,
             datapath_workers: None,
             tcp_fallback: None,
+            bgp: None,
             vpc_routes: None,
             key_ids: Vec::new(),
             policy_controller: None,
+            service_proxy: None,
+            native_routing: None,
         }
     }
 }
@@ -64,17 +76,23 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub idle: Vec<PeerId>,
+    /// The unencrypted path from outside the mesh; absent while BGP is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bgp: Option<BgpSummary>,
     /// Peers whose path uses the TCP fallback between this node and the peer or the first relay.
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub tcp: Vec<PeerId>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native: Option<NativeRouting>,
 }
 
 impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle, tcp: Vec::new() }
+        Self { paths, idle, bgp: None, tcp: Vec::new(), native: None }
     }
 }
 

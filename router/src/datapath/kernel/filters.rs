@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use meshwork_sys::netlink::{Changes, Netlink, Transactions, firewall_generation};
+use meshwork_sys::netlink::{Batch, Changes, Committer, Netlink, Transactions, firewall_generation};
 use meshwork_sys::{Result, nft};
 
 use super::desired::Overlay;
@@ -13,7 +13,7 @@ use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
-use super::{guard, migration, node_traffic, subnet_traffic, sysctls};
+use super::{guard, migration, native, node_traffic, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -34,13 +34,16 @@ pub(super) struct Filters {
 
 impl Filters {
     pub(super) fn start(perimeter: Perimeter, manage_host_firewall: bool, netlink: &Netlink) -> Result<Self> {
+        // Like isolation, the list of permitted outside machines must hold during a flush.
+        let mut interlock = PolicyInterlock::default();
+        interlock.set_isolating(perimeter.announced.is_some());
         Ok(Self {
             installed: String::new(),
             transactions: Transactions::default(),
             perimeter,
             isolation: Isolation::default(),
             installed_pools: isolation::installed()?,
-            interlock: PolicyInterlock::default(),
+            interlock,
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
             tcp_listener: None,
             drops: PerimeterDrops::default(),
@@ -65,7 +68,7 @@ impl Filters {
     }
 
     pub(super) fn set_isolation(&mut self, isolation: Isolation) {
-        self.interlock.set_isolating(!isolation.pools.is_empty());
+        self.interlock.set_isolating(!isolation.pools.is_empty() || self.perimeter.announced.is_some());
         self.isolation = isolation;
     }
 
@@ -108,6 +111,8 @@ impl Filters {
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
         }
+        let has_dnat = routing.nodes().is_some() || routing.subnets().is_some();
+        native::firewall::append(&mut script, overlay, routing.native(), has_dnat);
         let outdated = script != self.installed;
         if outdated {
             self.apply(&script)?;
@@ -116,7 +121,8 @@ impl Filters {
         }
         self.remove_unused_pools();
         // After the guard, which filters what the host firewall is about to let through.
-        self.host_firewall.update(overlay, self.tcp_listener);
+        let is_native = routing.native().is_some_and(|it| it.log_group.is_some());
+        self.host_firewall.update(overlay, self.tcp_listener, is_native, self.perimeter.has_service_proxy);
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }
@@ -137,6 +143,13 @@ impl Filters {
     /// Changes one of our tables, and records the transaction as ours.
     pub(super) fn apply(&mut self, script: &str) -> Result<()> {
         apply(&mut self.transactions, script)
+    }
+
+    /// Like [`Self::apply`], over netlink.
+    pub(super) fn commit(&mut self, batch: Batch) -> Result<()> {
+        let (before, after) = Committer::default().commit(batch)?;
+        self.transactions.note(before, after);
+        Ok(())
     }
 }
 
