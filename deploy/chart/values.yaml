@@ -36,6 +36,10 @@ ipamRecovery: ""
 # reach the API server through a load balancer on a node, add its port to settings.MESHD_NODE_ENCRYPTION_EXEMPT.
 nodeEncryption: false
 
+# Route pod traffic without encapsulation or encryption where the network delivers pod addresses; see
+# docs/guides/native-routing.md. It needs settings.MESHD_ENCRYPTION: trusted or "off".
+nativeRouting: false
+
 # Networks that every node of this cluster makes reachable from the mesh, such as [10.1.0.0/16]; see
 # docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
 advertiseRoutes: []
@@ -76,6 +80,32 @@ tcpFallback:
   # A Secret in this namespace whose key `url` holds the HTTP proxy: http://USER:PASSWORD@HOST:PORT. It also applies to `join`.
   proxySecret: ""
 
+# Implement Services in place of kube-proxy; see docs/guides/service-proxy.md.
+serviceProxy:
+  enabled: false
+  # Required with `enabled`: where nodes reach the API server without the `kubernetes` Service, as HOST:PORT or as the URL
+  # that `kubectl cluster-info` prints.
+  apiServer: ""
+  # Serve node ports on the host's addresses in these CIDRs, instead of on the addresses of the Node object.
+  nodePortAddresses: []
+  # The port of /healthz for load balancers. 0 disables it.
+  healthPort: 10256
+
+# Route each node's pod addresses in AWS VPC route tables, for native routing; see docs/guides/aws-vpc.md.
+aws:
+  # IDs of the route tables of the nodes' subnets. Setting them adds the mesh-aws container.
+  routeTables: []
+  # If only some nodes are in that VPC, its CIDRs. mesh-aws stays idle on the other nodes.
+  nodeSubnets: []
+  # Add no route to a table that has this many of the same IP family. 0 fills it up to its quota.
+  maxRoutes: 0
+  # Remove the routes. Roll this out before clearing routeTables or uninstalling.
+  withdraw: false
+  # A Secret in this namespace with variables such as AWS_ACCESS_KEY_ID. The default is the instance's IAM role.
+  credentialsSecret: ""
+  # More variables for mesh-aws, such as MESH_AWS_INTERVAL or AWS_REGION.
+  settings: {}
+
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 
@@ -99,4 +129,5 @@ metrics:
 resources:
   daemon: { requests: { cpu: 250m, memory: 64Mi } }
   cluster: { requests: { cpu: 10m, memory: 16Mi } }
+  aws: { requests: { cpu: 10m, memory: 16Mi } }
   policy: { requests: { cpu: 10m, memory: 32Mi } }

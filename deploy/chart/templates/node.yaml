@@ -30,6 +30,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
@@ -68,12 +69,16 @@ spec:
         command: [/bin/meshd, --takeover=if-any]
         envFrom: [{ configMapRef: { name: meshwork } }]
         env:
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_CONFIG, value: /run/meshwork/node.toml }
         - { name: MESHD_IPAM_ELECT, value: /bin/mesh-elect }
         {{- with .Values.nodeEncryption }}
         - { name: MESHD_NODE_ENCRYPTION, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.nativeRouting }}
+        - { name: MESHD_NATIVE_ROUTING, value: {{ quote . }} }
         {{- end }}
         {{- with .Values.advertiseRoutes }}
         - { name: MESHD_ADVERTISE_ROUTE, value: {{ join "," . | quote }} }
@@ -89,6 +94,15 @@ spec:
         {{- end }}
         {{- with (.Values.tcpFallback).proxySecret }}
         - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+        {{- end }}
+        {{- if (.Values.serviceProxy).enabled }}
+        - { name: MESHD_SERVICE_PROXY, value: "true" }
+        {{- with .Values.serviceProxy.nodePortAddresses }}
+        - { name: MESHD_NODE_PORT_ADDRESS, value: {{ join "," . | quote }} }
+        {{- end }}
+        {{- if hasKey .Values.serviceProxy "healthPort" }}
+        - { name: MESHD_SERVICE_PROXY_HEALTH_PORT, value: {{ quote .Values.serviceProxy.healthPort }} }
+        {{- end }}
         {{- end }}
         {{- if (.Values.bgp).peers }}
         {{- include "bgp-variables" .Values.bgp | trim | nindent 8 }}
@@ -158,6 +172,7 @@ spec:
         {{- with .Values.logFormat }}
         - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
+        {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
@@ -172,7 +187,48 @@ spec:
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
         - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
+      {{- if (.Values.aws).routeTables }}
+      # Keeps this node's routes in the VPC's route tables.
+      - name: aws
+        image: {{ include "image" . }}
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        terminationMessagePolicy: FallbackToLogsOnError
+        command: [/bin/mesh-aws]
+        {{- with .Values.aws.credentialsSecret }}
+        envFrom: [{ secretRef: { name: {{ quote . }} } }]
+        {{- end }}
+        env:
+        - { name: MESH_AWS_ROUTE_TABLE, value: {{ join "," .Values.aws.routeTables | quote }} }
+        {{- range .Values.aws.routeTables }}
+        {{- if not (regexMatch "^rtb-[0-9a-f]{8,32}$" (toString . | trim | lower)) }}
+        {{- fail (printf "aws.routeTables: %v is not an ID such as rtb-0123456789abcdef0" .) }}
+        {{- end }}
+        {{- end }}
+        {{- with .Values.aws.nodeSubnets }}
+        - { name: MESH_AWS_NODE_SUBNET, value: {{ join "," . | quote }} }
+        {{- end }}
+        {{- with .Values.aws.maxRoutes }}
+        - { name: MESH_AWS_MAX_ROUTES, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.aws.withdraw }}
+        - { name: MESH_AWS_WITHDRAW, value: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.logFormat }}
+        - { name: MESH_AWS_LOG_FORMAT, value: {{ quote . }} }
+        {{- end }}
+        {{- range $name, $value := .Values.aws.settings }}
+        - { name: {{ quote $name }}, value: {{ quote $value }} }
+        {{- end }}
+        securityContext: { capabilities: { drop: [ALL] } }
+        resources: {{- toYaml (.Values.resources.aws | default dict) | nindent 10 }}
+        volumeMounts:
+        - { name: run, mountPath: /run/meshwork }
+        - { name: aws, mountPath: /var/lib/meshwork/aws }
+      {{- end }}
       volumes:
+      {{- if (.Values.aws).routeTables }}
+      - { name: aws, hostPath: { path: /var/lib/meshwork/aws, type: DirectoryOrCreate } }
+      {{- end }}
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }

@@ -13,13 +13,17 @@ const UNIT_FILE: &str = "systemd/system/meshwork.service";
 const POLICY_UNIT: &str = "mesh-npc.service";
 const DOCKER_UNIT: &str = "mesh-docker.service";
 const DOCKER_SOCKET_UNIT: &str = "mesh-docker.socket";
+const AWS_UNIT: &str = "mesh-aws.service";
+const AWS_PURGE_UNIT: &str = "mesh-aws-purge.service";
 
 /// The package's configuration files, which are written to `/etc` on hosts without the package.
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 10] = [
     (UNIT_FILE, include_str!("../../../deploy/debian/meshwork.service")),
     ("systemd/system/mesh-npc.service", include_str!("../../../deploy/debian/mesh-npc.service")),
     ("systemd/system/mesh-docker.service", include_str!("../../../deploy/debian/mesh-docker.service")),
     ("systemd/system/mesh-docker.socket", include_str!("../../../deploy/debian/mesh-docker.socket")),
+    ("systemd/system/mesh-aws.service", include_str!("../../../deploy/debian/mesh-aws.service")),
+    ("systemd/system/mesh-aws-purge.service", include_str!("../../../deploy/debian/mesh-aws-purge.service")),
     ("systemd/networkd.conf.d/meshwork.conf", include_str!("../../../deploy/debian/networkd.conf")),
     ("systemd/network/00-meshwork.network", include_str!("../../../deploy/debian/meshwork.network")),
     ("systemd/network/00-meshwork.link", include_str!("../../../deploy/debian/meshwork.link")),
@@ -84,6 +88,9 @@ pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
     if paths.is_installed(&format!("systemd/system/{DOCKER_UNIT}")) {
         systemctl(&["disable", "--now", DOCKER_SOCKET_UNIT, DOCKER_UNIT])?;
     }
+    if uses_vpc_routes(paths) {
+        systemctl(&["stop", AWS_UNIT])?;
+    }
     systemctl(&["disable", "--now", UNIT])?;
     if paths.is_installed(&format!("systemd/system/{POLICY_UNIT}")) {
         systemctl(&["stop", POLICY_UNIT])?;
@@ -92,6 +99,19 @@ pub(super) fn disable(paths: &InstallPaths) -> anyhow::Result<()> {
         systemctl(&["daemon-reload"])?;
     }
     Ok(())
+}
+
+/// Removes the node's VPC routes, if it has any. Like the policy controller's, the unit of `mesh-aws` stays enabled.
+pub(super) fn purge_vpc_routes(paths: &InstallPaths) {
+    if uses_vpc_routes(paths)
+        && let Err(error) = systemctl(&["start", AWS_PURGE_UNIT])
+    {
+        eprintln!("meshctl: warning: {error:#}; remove this node's VPC routes with `mesh-aws --purge`");
+    }
+}
+
+fn uses_vpc_routes(paths: &InstallPaths) -> bool {
+    paths.etc("meshwork/mesh-aws.env").exists() && paths.is_installed(&format!("systemd/system/{AWS_UNIT}"))
 }
 
 fn is_active(unit: &str) -> bool {

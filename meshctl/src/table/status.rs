@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport, TcpFallback};
+use meshwork_api::vpc::VpcRoutes;
 use serde::Serialize;
 
 use super::{Width, list, peer, variant_name};
@@ -27,6 +28,15 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
+    if let Some(proxy) = &report.service_proxy {
+        text.service("proxy");
+        text.line("Status", if proxy.synced { "ready" } else { "waiting for the API server" });
+        let counts = format!("{} ({} frontends, {} backends)", proxy.services, proxy.frontends, proxy.backends);
+        text.line("Services", counts);
+    }
+    if let Some(routes) = &report.vpc_routes {
+        vpc_routes(&mut text, routes);
+    }
     text.0
 }
 
@@ -38,6 +48,8 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.line("Encryption", &response.encryption);
     text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
     text.lines("NodeEncryption", report.node_encryption.map(enabled));
+    let native = report.native_routing.map(|native| format!("{} of {} eligible peers", native.routed, native.eligible));
+    text.lines("NativeRouting", native);
     text.line("PeerDiscovery", enabled(response.discovery));
     text.line("Listen", response.listen.to_string());
     text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
@@ -131,6 +143,15 @@ fn dns(text: &mut Lines, response: &Status) {
             text.line("ClusterDNS", format!("{} ({server})", list(&response.dns.cluster)));
         }
     }
+}
+
+fn vpc_routes(text: &mut Lines, routes: &VpcRoutes) {
+    let VpcRoutes { installed, over_quota, blocked, .. } = routes;
+    text.service("aws");
+    text.line("RouteTables", list(&routes.route_tables));
+    text.lines("Interface", Some(&routes.interface).filter(|id| !id.is_empty()));
+    text.line("Routes", format!("{installed} installed, {over_quota} over quota, {blocked} blocked"));
+    text.lines("Note", &routes.notes);
 }
 
 fn health(response: &Status) -> &'static str {

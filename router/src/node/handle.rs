@@ -12,6 +12,8 @@ use meshwork_api::health::ProbeReport;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::service_proxy::ProxySummary;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
@@ -39,6 +41,7 @@ use crate::observe::events::Watcher;
 use crate::observe::health::Measurement;
 use crate::observe::work::Work;
 use crate::paths;
+use crate::paths::Permitted;
 use crate::peering::control::inbound_probe::InboundProbes;
 use crate::pools::PoolError;
 use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
@@ -146,7 +149,9 @@ impl NodeHandle {
             find_node(&node.mesh, &name).map(|id| node.mesh.peer_name(id));
 
         fn status() -> model::Status = node.status();
-        fn readiness() -> (model::Status, bool) = (node.status(), node.blocks_rollout());
+        fn readiness() -> (model::Status, bool) =
+            (node.status(), node.blocks_rollout() || node.health.service_proxy.blocks_rollout);
+        fn service_proxy() -> Option<ProxySummary> = node.health.service_proxy.summary.clone();
         fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths_report(), node.names_counted(), node.work());
         fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();
@@ -170,6 +175,7 @@ impl NodeHandle {
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
+        fn vpc_routes() -> Option<VpcRoutes> = VpcRoutes::read(&node.mesh.config().socket);
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();
@@ -196,8 +202,11 @@ impl NodeHandle {
         fn path(peer: PeerId) -> Option<model::Path> = node.path(peer);
         fn probe_tunnel(peer: PeerId) -> bool = node.io.tunnel.probe(peer);
         fn last_tunnel_probe(peer: PeerId) -> Option<ProbeSample> = node.io.tunnel.probe_sample(peer);
-        fn probe_vxlan(peer: PeerId) -> bool = node.vxlan.probe_now(Instant::now(), peer);
-        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.vxlan.last_probe(peer);
+        fn probe_vxlan(peer: PeerId) -> bool =
+            node.native.probe_now(Instant::now(), peer) || node.vxlan.probe_now(Instant::now(), peer);
+        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.native.last_probe(peer).or_else(|| node.vxlan.last_probe(peer));
+        fn native_report() -> Option<model::NativeRouting> = node.native.report();
+        fn native_routing() -> Option<model::NativeSummary> = node.native.summary();
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
         fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
@@ -257,7 +266,8 @@ impl NodeHandle {
             -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
-        fn allows_vxlan(peer: PeerId) -> bool = node.vxlan.is_allowed(peer);
+        fn unencrypted_paths(peer: PeerId) -> Permitted =
+            Permitted { vxlan: node.vxlan.is_allowed(peer), native: node.native.is_allowed(&node.vxlan, peer) };
         fn cluster_domain() -> Option<String> =
             Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();

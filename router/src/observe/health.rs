@@ -6,6 +6,7 @@ use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
 use meshwork_api::model::Bgp;
+use meshwork_api::service_proxy::ProxySummary;
 
 use super::log::{EventLog, truncated};
 
@@ -26,6 +27,15 @@ pub(crate) enum Measurement {
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
     Bgp(Arc<Bgp>),
+    ServiceProxy(ProxyHealth),
+}
+
+/// The state of the service proxy. The default stands for one that is off.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ProxyHealth {
+    pub(crate) summary: Option<ProxySummary>,
+    pub(crate) faults: Vec<String>,
+    pub(crate) blocks_rollout: bool,
 }
 
 #[derive(Default)]
@@ -35,6 +45,7 @@ pub(crate) struct Health {
     blocked_port: Option<String>,
     egress_fault: Option<String>,
     controller_fault: Option<String>,
+    pub(crate) service_proxy: ProxyHealth,
     bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
@@ -49,6 +60,7 @@ impl Health {
             }
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
+            Measurement::ServiceProxy(health) => self.service_proxy = health,
             Measurement::Bgp(report) => self.bgp = report,
         }
     }
@@ -56,7 +68,7 @@ impl Health {
     pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
         let checks = failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault);
-        checks.chain(&self.bgp.problems).cloned()
+        checks.chain(&self.bgp.problems).chain(&self.service_proxy.faults).cloned()
     }
 
     pub(crate) fn bgp(&self) -> Arc<Bgp> {

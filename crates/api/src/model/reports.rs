@@ -3,7 +3,8 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{BgpSummary, Paths, PeerName, Removed, Status, TcpFallback};
+use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
+use crate::vpc::VpcRoutes;
 
 /// `GET /v1/status`
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -28,12 +29,21 @@ pub struct StatusReport {
     /// BGP sessions and prefixes; absent while BGP is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bgp: Option<BgpSummary>,
+    /// The state of `mesh-aws`; absent if it is not in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vpc_routes: Option<VpcRoutes>,
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
     /// Whether a policy controller is registered or required, even if it is down; null if the daemon does not report it.
     #[serde(default)]
     pub policy_controller: Option<bool>,
+    /// The service proxy; absent if it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_proxy: Option<crate::service_proxy::ProxySummary>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native_routing: Option<NativeSummary>,
 }
 
 impl From<Status> for StatusReport {
@@ -45,8 +55,11 @@ impl From<Status> for StatusReport {
             datapath_workers: None,
             tcp_fallback: None,
             bgp: None,
+            vpc_routes: None,
             key_ids: Vec::new(),
             policy_controller: None,
+            service_proxy: None,
+            native_routing: None,
         }
     }
 }
@@ -70,13 +83,16 @@ pub struct PathsReport {
     #[serde(default)]
     #[cfg_attr(test, schemars(with = "Vec<crate::openapi::schema::PeerId>"))]
     pub tcp: Vec<PeerId>,
+    /// Native routing; absent while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub native: Option<NativeRouting>,
 }
 
 impl PathsReport {
     /// A report of these paths.
     #[must_use]
     pub const fn new(paths: Paths, idle: Vec<PeerId>) -> Self {
-        Self { paths, idle, bgp: None, tcp: Vec::new() }
+        Self { paths, idle, bgp: None, tcp: Vec::new(), native: None }
     }
 }
 

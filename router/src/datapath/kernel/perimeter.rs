@@ -35,6 +35,7 @@ pub(crate) struct Perimeter {
     allowed_sources: Vec<IpNet>,
     /// The ranges of `--migrate-from`.
     pub(super) migrating_from: Vec<IpNet>,
+    pub(super) has_service_proxy: bool,
     /// Set while BGP is on.
     pub(super) announced: Option<OutsideAccess>,
     restrict_transit: bool,
@@ -51,6 +52,7 @@ impl Perimeter {
         let mut perimeter = Self {
             allowed_sources: IpNet::aggregate(&settings.allow_source),
             migrating_from: IpNet::aggregate(&settings.migration.migrate_from),
+            has_service_proxy: settings.service_proxy.service_proxy,
             announced: settings.bgp.access(),
             restrict_transit: settings.host_forwarding == HostForwarding::Auto,
             enabled_by_us: recorded

@@ -5,6 +5,7 @@ mod cni;
 mod connectivity;
 mod credentials;
 mod docker;
+mod ec2;
 mod firewall;
 mod floating;
 mod gossip;
@@ -13,10 +14,13 @@ mod kernel;
 mod keys;
 mod links;
 mod manifests;
+mod migration;
 mod names;
+mod native;
 mod records;
 mod ring;
 mod rows;
+mod services;
 mod settings;
 mod state;
 mod subnet_routes;
@@ -42,6 +46,9 @@ const DNS_CACHE_KB: u64 = 8 << 10;
 /// YAML aliases may expand to 32 MiB, and a document with errors is parsed again to find their lines.
 const ALIASES_KB: u64 = 128 << 10;
 
+/// References to variables may expand to 64 KiB per container, and each option of a few bytes becomes a row of the plan.
+const OPTIONS_KB: u64 = 32 << 10;
+
 const fn bound(fixed_kb: u64, per_byte: u64, longest: usize, dearness: u64) -> Bound {
     Bound { fixed: fixed_kb << 10, per_byte, longest, dearness }
 }
@@ -65,6 +72,7 @@ pub const TARGETS: &[Target] = &[
         seeds: settings::bgp_peer_seeds,
         bound: bound(64, 64, 9000, 1),
     },
+    Target { name: "native", run: native::run, seeds: native::seeds, bound: bound(64, JSON, 4000, 1) },
     Target { name: "keys", run: keys::run, seeds: keys::seeds, bound: bound(16, 16, 200, 1) },
     Target { name: "credentials", run: credentials::run, seeds: credentials::seeds, bound: bound(256, FRAME, 4200, 4) },
     Target {
@@ -112,6 +120,19 @@ pub const TARGETS: &[Target] = &[
     Target { name: "policies", run: manifests::edits, seeds: manifests::edit_seeds, bound: bound(2048, JSON, 25, 80) },
     Target { name: "cni", run: cni::run, seeds: cni::seeds, bound: bound(256, JSON, 8000, 4) },
     Target { name: "container_resolver", run: docker::run, seeds: docker::seeds, bound: bound(64, FRAME, 4000, 2) },
+    Target { name: "ec2", run: ec2::run, seeds: ec2::seeds, bound: bound(64, FRAME, 8000, 2) },
+    Target {
+        name: "migration_options",
+        run: migration::options,
+        seeds: migration::option_seeds,
+        bound: bound(OPTIONS_KB, JSON, 4000, 10),
+    },
+    Target {
+        name: "migration_rules",
+        run: migration::rules,
+        seeds: migration::rule_seeds,
+        bound: bound(64, FRAME, 4000, 2),
+    },
     Target { name: "requests", run: api::requests, seeds: api::request_seeds, bound: bound(4096, JSON, 8000, 2) },
     Target { name: "answers", run: api::answers, seeds: api::answer_seeds, bound: bound(64, JSON, 8000, 2) },
     Target { name: "settings", run: settings::run, seeds: settings::seeds, bound: bound(4096, JSON, 4000, 8) },
@@ -122,6 +143,7 @@ pub const TARGETS: &[Target] = &[
         bound: bound(DNS_CACHE_KB, 64, 4000, 2),
     },
     Target { name: "dns_answers", run: names::answers, seeds: names::answer_seeds, bound: bound(64, 64, 8000, 1) },
+    Target { name: "services", run: services::run, seeds: services::seeds, bound: bound(1024, 1 << 20, 4000, 40) },
     Target {
         name: "host_firewall",
         run: kernel::host_firewall,

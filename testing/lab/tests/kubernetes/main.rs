@@ -15,6 +15,8 @@ mod racks;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/server.rs"]
 mod server;
+#[path = "../fixtures/services.rs"]
+mod services;
 #[allow(dead_code, reason = "shared with other test binaries")]
 #[path = "../fixtures/support.rs"]
 mod support;
@@ -30,3 +32,4 @@ mod installed;
 mod pod_network;
 mod policy_input;
 mod policy_sync;
+mod service_proxy;
