@@ -16,7 +16,7 @@ fn only_permitted_machines_reach_pods_and_pod_traffic_stays_encrypted() {
     let (h1, h2) = (racks.lab.host(1), racks.lab.host(2));
     let pods = [1, 2].map(|host| reachable_pod(&racks, host));
     pods.iter().for_each(|pod| assert_blocked(&racks, STRANGER, pod));
-    wait_until("counted drops", || h2.get::<Status>("/v1/status").unwrap().drops["outside_source"] >= 2);
+    wait_until("counted drops", || h2.get::<Status>("/v1/status").unwrap().drops.get("outside_source") >= Some(&2));
     let own = wait_until_healthy(h1).overlay[0];
     let pings = |number| {
         let source = outside_addresses(number)[0].to_string();
