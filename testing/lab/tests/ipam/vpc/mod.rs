@@ -361,6 +361,6 @@ fn wait_for_status(host: &Host, code: i32, words: &str) {
 fn stop(mut agent: Running) {
     // Signals are handled from before the first log line.
     wait_until("a started mesh-aws", || !agent.printed().is_empty());
-    signal(agent.id(), Signal::Terminate).unwrap();
+    signal(agent.id(), Signal::Term).unwrap();
     assert!(agent.wait_for_end(DEADLINE).unwrap().success());
 }
