@@ -4,6 +4,7 @@ mod guard;
 mod lifecycle;
 mod neighbours;
 mod paths;
+mod racks;
 
 use std::net::IpAddr;
 use std::time::Duration;
