@@ -113,7 +113,7 @@ pub(super) fn load_balancers(cluster: &Cluster<'_>) {
     };
     let [balancer, external, proxied] = [1, 2, 3].map(pair);
     for (range, via) in ["198.51.100.0/24", "2001:db8:100::/64"].into_iter().zip(h1.underlay()) {
-        h3.exec(["ip", "route", "add", range, "via", &via.to_string()]).unwrap();
+        cluster.lab.fabric().namespace().exec(["ip", "route", "add", range, "via", &via.to_string()]).unwrap();
     }
     let apply = |ranges: Vec<String>| {
         let spec = json!({
