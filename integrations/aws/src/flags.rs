@@ -65,6 +65,10 @@ pub struct Flags {
     #[arg(long, env = "MESH_AWS_STATE_DIR", value_name = "DIRECTORY", default_value = "/var/lib/meshwork/aws")]
     pub(crate) state_dir: PathBuf,
 
+    /// Read these options from a TOML file; flags and environment variables take precedence
+    #[arg(long = "config", env = "MESH_AWS_CONFIG", value_name = "FILE")]
+    _config: Option<PathBuf>,
+
     /// Log filter: error, warn, info, debug, trace, or module=level,…
     #[arg(long, env = "MESH_AWS_LOG", value_name = "FILTER", default_value = "info")]
     pub(crate) log: String,

@@ -1,4 +1,4 @@
-//! `mesh-aws` with real daemons, against moto. No packet crosses a VPC in these tests.
+//! `mesh-aws` with real daemons, against moto.
 
 mod cloud;
 mod proxy;
@@ -11,13 +11,13 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 use meshwork_api::model::{Ipam, StatusReport};
 use meshwork_api::vpc::VpcRoutes;
-use meshwork_lab::{Host, Lab, Progress, Running, eventually};
+use meshwork_lab::{Host, Lab, Progress, Running, eventually, native};
 use meshwork_sys::process::{Signal, signal};
 
 use self::cloud::{Cloud, run, set_key, spawn};
 use self::proxy::{PROXY, element};
 use crate::addresses::ManualPod;
-use crate::support::{wait_until, wait_until_healthy};
+use crate::support::{wait_for_ping, wait_until, wait_until_healthy};
 use crate::tools;
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -103,6 +103,49 @@ fn routes_follow_transfers_removal_and_drain_and_spare_foreign_ones() {
     stop(second);
     run(two, "--purge", 0);
     wait_for(&[], &Routes::new());
+}
+
+#[test]
+fn peers_stay_on_the_overlay_at_the_quota_and_go_native_below_it() {
+    let lab = Lab::build("vpcnative").unwrap().hosts(2).flags(1, native::FLAGS).flags(2, native::FLAGS).up().unwrap();
+    let (cloud, [one, two]) = (Cloud::start(&lab), [1, 2].map(|number| lab.host(number)));
+    let (table, pods) = (cloud.create_table(&cloud.vpc), [one, two].map(|host| host.pod("pod").unwrap()));
+    // The lab's router plays the VPC.
+    let copy_routes = || {
+        for (destination, target) in cloud.routes(&table) {
+            let Some(host) = lab.hosts().iter().find(|host| cloud.interface(host) == target) else { continue };
+            let gateway = host.underlay()[usize::from(destination.contains(':'))].to_string();
+            lab.fabric().namespace().exec(["ip", "route", "replace", &destination, "via", &gateway]).unwrap();
+        }
+    };
+    let uses = |family: usize, interface: &str| {
+        let [from, to] = pods.each_ref().map(|pod| [pod.ipv4().unwrap(), pod.ipv6().unwrap()][family]);
+        native::interface(one, from, to).is_ok_and(|used| used.starts_with(interface))
+    };
+
+    // The local route takes the place of the IPv6 one in this count.
+    let count = routes_of(&cloud, one).len();
+    cloud.behaviour().quota = Some(count);
+    let config = one.directory().join("mesh-aws.toml");
+    fs::write(&config, format!("route-table = [\"{table}\"]\n")).unwrap();
+    let flags = format!("--config {}", config.display());
+    let _first = spawn(one, &flags);
+    wait_for_status(one, 0, &format!("{count} installed"));
+    let _second = spawn(two, &flags);
+    wait_for_status(two, 0, "stay on the overlay");
+    copy_routes();
+    wait_until("native IPv6, which has its own quota, and VXLAN for IPv4", || {
+        uses(1, "eth0") && uses(0, "meshwork-vx")
+    });
+    wait_for_ping(&pods[0], &pods[1]);
+    assert!(!uses(0, "eth0"));
+
+    cloud.behaviour().quota = None;
+    wait_for_status(two, 0, &format!("{} installed, 0 over quota", routes_of(&cloud, two).len()));
+    copy_routes();
+    native::wait_for((one, &pods[0]), (two, &pods[1]), "eth0").unwrap();
+    wait_for_ping(&pods[0], &pods[1]);
+    assert!(!two.meshctl(&["status"]).unwrap().contains("until meshd has --native-routing"));
 }
 
 #[test]

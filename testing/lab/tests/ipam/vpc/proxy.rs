@@ -138,6 +138,10 @@ fn respond(state: &mut Behaviour, host: u16, moto: &Moto, head: &str, body: &str
             return Ok(error(400, "RouteLimitExceeded"));
         }
     }
+    // moto does not implement this filter.
+    if field("Filter.1.Name").is_some_and(|name| name == "ipv6-addresses.ipv6-address") {
+        return Ok((200, "<Response><networkInterfaceSet/></Response>".to_owned()));
+    }
     let (status, response) = moto.exchange(head, body)?;
     if status != 200 {
         return Ok((status, response));
