@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::model::{BgpSession, BgpState};
-use meshwork_bgp::{Asn, Family, Routes};
+use meshwork_bgp::{Asn, Family, Routes, SessionError};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -36,12 +36,17 @@ struct Task {
     inputs: Inputs,
     status: watch::Sender<BgpSession>,
     is_restarting: bool,
+    /// The latest protocol error since the session was last established.
+    protocol_error: Option<SessionError>,
 }
 
 /// Runs until the runtime ends, and returns the session's status.
 pub(super) fn spawn(peer: BgpPeer, timers: Timers, inputs: Inputs) -> watch::Receiver<BgpSession> {
     let (status, receiver) = watch::channel(initial_status(&peer));
-    meshwork_supervisor::spawn("BGP session", Task { peer, timers, inputs, status, is_restarting: true }.run());
+    meshwork_supervisor::spawn(
+        "BGP session",
+        Task { peer, timers, inputs, status, is_restarting: true, protocol_error: None }.run(),
+    );
     receiver
 }
 
@@ -67,7 +72,8 @@ impl Task {
             if self.status.borrow().state == BgpState::Established && started.elapsed() >= STABLE_TIME {
                 backoff = MIN_BACKOFF;
             }
-            self.record_end(outcome.err());
+            let error = outcome.err().map(|error| self.describe(&error));
+            self.record_end(error);
             sleep(backoff.mul_f64(1.0 - (crate::random::number() % 250) as f64 / 1000.0)).await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
@@ -108,7 +114,7 @@ impl Task {
 
     fn record_progress(&mut self, connection: &Connection) {
         let Some(negotiated) = connection.session.established() else { return };
-        self.is_restarting = false;
+        (self.is_restarting, self.protocol_error) = (false, None);
         self.status.send_modify(|status| {
             status.announced = connection.session.announced();
             if std::mem::replace(&mut status.state, BgpState::Established) == BgpState::Established {
@@ -123,10 +129,22 @@ impl Task {
         });
     }
 
-    fn record_end(&self, error: Option<ConnectionError>) {
+    /// Routers turn a neighbour away for a while after an error, which must not hide that error.
+    fn describe(&mut self, error: &ConnectionError) -> String {
+        match (error, &self.protocol_error) {
+            (ConnectionError::Closed | ConnectionError::Refused, Some(earlier)) => {
+                return format!("{earlier} (the router has refused connections since then)");
+            }
+            (ConnectionError::Session(error), _) => self.protocol_error = Some(error.clone()),
+            _ => {}
+        }
+        error.to_string()
+    }
+
+    fn record_end(&self, error: Option<String>) {
         self.status.send_modify(|status| {
             let earlier = std::mem::replace(status, initial_status(&self.peer));
-            let Some(error) = error.map(|error| error.to_string()) else {
+            let Some(error) = error else {
                 tracing::info!(peer = %status.peer, "this node's addresses changed; restarting the BGP session");
                 (status.state, status.failures, status.last_error) =
                     (BgpState::Connecting, earlier.failures, earlier.last_error);

@@ -105,7 +105,8 @@ fn a_failed_session_is_explained_and_does_not_block_readiness() {
         .map(|flag| flag.replace("as=4200000100", "as=7").replace("local-as=64086", "local-as=1"))
         .collect();
     [h1, h2].into_iter().for_each(|host| host.take_over_with(&crate::racks::words(&wrong)).unwrap());
-    wait_for_text(&["the router is in AS 4200000100, not 7"], || meshctl(h1, &["status"]));
+    // BIRD refuses the next attempts, and the cause must stay visible.
+    wait_for_text(&["the router is in AS 4200000100, not 7", "refused connections since"], || meshctl(h1, &["status"]));
     wait_for_text(&["bad peer AS"], || meshctl(h2, &["status"]));
 }
 
