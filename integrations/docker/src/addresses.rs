@@ -74,14 +74,16 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
             // meshd may have been down when the container stopped.
             release_leaked(driver)?;
             match reserve(driver, &key, &network, Some(address)).map_err(Error::classify) {
-                Err(error) if !error.is_temporary() => tracing::info!(%error, "a container gets a new address"),
+                Err(error) if !error.is_temporary() || error.is_owner_silent() => {
+                    tracing::info!(%error, "a container gets a new address");
+                }
                 reserved => return reserved,
             }
         }
         reserve(driver, &key, &network, requested)
     });
     if let Ok(address) = &reserved {
-        lock(&driver.released).retain(|old| old.address != *address);
+        lock(&driver.released).retain(|old| old.address != *address && Some(old.address) != previous);
     }
     match reserved {
         Ok(address) => driver.store.update_endpoint(&key, |endpoint| endpoint.address = Some(address))?,

@@ -71,6 +71,11 @@ impl Error {
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Self::NotReady(_) | Self::AddressPending(_))
     }
+
+    /// Whether a classified failure concerns only the requested address, whose owner is a peer that may stay down.
+    pub(crate) fn is_owner_silent(&self) -> bool {
+        matches!(self, Self::NotReady(ClientError::Api { error, .. }) if error.code == "owner_silent")
+    }
 }
 
 fn is_transient(error: &ClientError) -> bool {

@@ -113,6 +113,24 @@ fn a_container_gets_a_fixed_address_that_docker_never_released() {
 }
 
 #[test]
+#[ignore = "waits for a peer that is down"]
+fn a_container_gets_a_new_address_while_the_owner_of_its_old_one_is_down() {
+    let lab = lab("dockerowner");
+    let [far, near] = boot_both(&lab);
+    for machine in [&near, &far] {
+        machine.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.40.0.0/24 shop");
+    }
+    near.sh("serve --name web --network shop");
+    let before = near.address("web", "shop");
+    near.sh("docker stop -t 30 web");
+    near.wait_for_leases(&[]);
+    far.sh(&format!("serve --name other --network shop --ip {before}"));
+    far.host.kill().unwrap();
+    near.sh("docker start web");
+    assert_ne!(near.address("web", "shop"), before);
+}
+
+#[test]
 #[ignore = "restarts dockerd and its host"]
 fn attached_containers_are_reattached_until_detached_or_removed() {
     let lab = lab("dockerattach");
