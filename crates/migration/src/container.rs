@@ -69,12 +69,18 @@ impl Container {
 
     /// Replaces the script of a shell, and drops the shell's own options.
     fn read_words<'a>(&mut self, words: impl Iterator<Item = &'a str>) -> Result<()> {
-        let (mut is_for_shell, mut is_script) = (false, false);
+        let (mut is_for_shell, mut is_script, mut is_option_value) = (false, false, false);
         for word in words {
             let word = self.expand(word)?;
             self.count(word.len())?;
+            if std::mem::take(&mut is_option_value) {
+                continue;
+            }
             if word == "-c" || is_for_shell && word.starts_with('-') {
-                is_script |= !word.starts_with("--") && word.contains('c');
+                let has = |letter| !word.starts_with("--") && word.contains(letter);
+                is_script |= has('c');
+                // As in `-o pipefail`.
+                is_option_value = has('o');
             } else if std::mem::take(&mut is_script) {
                 is_for_shell = false;
                 self.words.extend(script_words(&word));

@@ -40,12 +40,12 @@ pub enum Error {
     #[error("flanneld keeps its configuration in etcd; only installations with --kube-subnet-mgr can be migrated")]
     Etcd,
     /// flannel's configuration file is not in the cluster.
-    #[error("{0} is not mounted from a ConfigMap")]
+    #[error("{0} is not mounted from a ConfigMap; put the file in one and mount it there")]
     NotMounted(String),
     /// The key of this ConfigMap cannot be parsed.
     #[error("key {0} of ConfigMap {1} is missing or not JSON ({2}); restore it")]
     NotJson(String, String, serde_json::Error),
     /// flannel has no range.
-    #[error("both IP families are disabled")]
+    #[error("both IP families are disabled; set EnableIPv4 or EnableIPv6")]
     NoFamily,
 }

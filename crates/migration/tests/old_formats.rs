@@ -30,6 +30,8 @@ fn a_script_is_split_as_a_shell_does() {
         &["/bin/sh", "-c", "launch.sh --mtu=\"1300\""][..],
         &["/bin/bash", "-exc", "exec launch.sh --mtu \\\n  '1300'\n"],
         &["sh", "-e", "-c", "# --mtu=9000\nlaunch.sh --mtu 1300; # --no-fastdp"],
+        &["bash", "-o", "pipefail", "-ec", "launch.sh --mtu=1300"],
+        &["bash", "-ceo", "pipefail", "launch.sh --mtu=1300"],
         &["sh", "launch.sh", "--mtu", "1300", "--"],
     ] {
         assert_eq!(json!(weave(&[], command).unwrap()), plain, "{command:?}");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
-use meshwork_migration::{ObjectName, OldNetwork, detect};
+use meshwork_migration::{LookupError, ObjectName, OldNetwork, detect};
 use serde_json::Value;
 
 use super::super::{CHECK_INTERVAL, Invocation, LIST_TIMEOUT, SELECTOR};
@@ -115,7 +115,11 @@ impl Cluster<'_> {
 
     pub(super) fn old_network(&self) -> anyhow::Result<OldNetwork> {
         let daemon_sets = self.list(&["daemonsets", "-A"])?;
-        Ok(detect(&daemon_sets, &|namespace, name| Ok(self.get("configmap", namespace, name)?))?)
+        // `detect` shows a lookup error without its sources, so the text has to include them.
+        let config_map = |namespace: &str, name: &str| {
+            self.get("configmap", namespace, name).map_err(|error| LookupError::from(format!("{error:#}")))
+        };
+        Ok(detect(&daemon_sets, &config_map)?)
     }
 
     pub(super) fn installed(&self) -> anyhow::Result<Option<Installed>> {
