@@ -173,9 +173,9 @@ impl Ec2 {
                 Kind::Throttled => true,
                 Kind::Unavailable => is_repeatable,
                 // The signer keeps credentials until they expire, but those from a file have no expiry date.
-                Kind::Credentials => {
+                Kind::Credentials | Kind::Denied => {
                     self.signer = signer(&self.context, &self.region);
-                    attempt == 0
+                    attempt == 0 && error.kind == Kind::Credentials
                 }
                 _ => false,
             };

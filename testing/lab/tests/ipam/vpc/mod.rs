@@ -227,7 +227,7 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
 
     // Reads lag behind the writes, which are throttled at first.
     let outdated = cloud.ec2(&format!("DescribeRouteTables&RouteTableId.1={table}"));
-    cloud.behaviour().outdated = Some(outdated.clone());
+    cloud.behaviour().outdated = vec![outdated.clone(); 3];
     cloud.behaviour().failures.extend([
         ("DescribeRouteTables", 400, "RequestExpired"),
         ("DescribeRouteTables", 500, "InternalError"),
@@ -236,8 +236,8 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
     ]);
     let agent = spawn(host, &flags);
     wait_for_routes(&cloud, &table, || complete.clone());
+    wait_until("the end of the outdated reads", || cloud.behaviour().outdated.is_empty());
     cloud.wait_for_syncs(&[host]);
-    cloud.behaviour().outdated = None;
     wait_for_status(host, 0, "3 installed");
     assert_eq!(cloud.behaviour().changes.len(), 3);
     assert_eq!(host.get::<StatusReport>("/v1/status").unwrap().vpc_routes.unwrap().throttled_requests, 2);
@@ -283,11 +283,8 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
     wait_for_status(host, 0, "3 installed");
     stop(agent);
     // The purge outlasts reads that do not list the routes yet.
-    cloud.behaviour().outdated = Some(outdated);
-    let mut purge = spawn(host, "--purge");
-    cloud.wait_for_syncs(&[host]);
-    cloud.behaviour().outdated = None;
-    assert!(purge.wait_for_end(DEADLINE).unwrap().success());
+    cloud.behaviour().outdated = vec![outdated];
+    run(host, "--purge", 0);
     assert_eq!(cloud.routes(&table).into_values().collect::<Vec<_>>(), ["local"]);
     wait_until_healthy(host);
 }

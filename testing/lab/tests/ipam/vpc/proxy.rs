@@ -25,8 +25,8 @@ pub(super) struct Behaviour {
     pub(super) failures: VecDeque<(&'static str, u16, &'static str)>,
     /// The status and body of every response.
     pub(super) fixed: Option<(u16, String)>,
-    /// The response to every `DescribeRouteTables`.
-    pub(super) outdated: Option<String>,
+    /// The responses to the next `DescribeRouteTables` requests.
+    pub(super) outdated: Vec<String>,
     /// Each request's host and action.
     pub(super) requests: Vec<(u16, String)>,
     /// Each successful change, as `HOST ACTION DESTINATION`.
@@ -126,8 +126,8 @@ fn respond(state: &mut Behaviour, host: u16, moto: &Moto, head: &str, body: &str
     if let Some((_, status, code)) = state.failures.pop_front_if(|failure| failure.0 == action) {
         return Ok(error(status, code));
     }
-    if let Some(outdated) = state.outdated.as_ref().filter(|_| action == "DescribeRouteTables") {
-        return Ok((200, outdated.clone()));
+    if let Some(outdated) = state.outdated.pop_if(|_| action == "DescribeRouteTables") {
+        return Ok((200, outdated));
     }
     if let Some(destination) = destination.as_ref().filter(|_| action == "CreateRoute") {
         let routes = moto.routes(&field("RouteTableId").unwrap())?;
