@@ -65,6 +65,8 @@ pub(in crate::datapath::kernel) fn append(
         rule(script, KEEP_SOURCE, &format!("{probe} {ip} daddr {mirror} snat {ip} to {ip} saddr"));
         rule(script, INBOUND, &format!("{to_pod} counter name {RECEIVED} accept"));
         for (interface, senders) in prefixes(traffic.admissions.iter().chain(&traffic.inbound_only), of_family) {
+            // The underlay delivers some probes to the wrong node, or back to their sender. They do not count as blocked packets.
+            insert(script, "sources", &format!("meta iif {interface} {probe} {ip} saddr @overlay{family} drop"));
             admit(script, ip, interface, &senders);
             // `sources` has already dropped the overlay sources that are not admitted.
             insert(script, FROM_OUTSIDE, &format!("meta iif {interface} {ip} saddr @overlay{family} accept"));
@@ -87,8 +89,6 @@ pub(in crate::datapath::kernel) fn append(
             rule(script, MARKING, &format!("{reply} meta mark set meta mark | {UNDERLAY_MARK:#x}"));
         }
     }
-    // The underlay has delivered this probe to the wrong node, which is expected and not counted.
-    rule(script, INBOUND, &format!("{probe} drop"));
     rule(script, PROBES, "drop");
     insert(script, "guard", &format!("{probe} goto {PROBES}"));
     insert(script, "clear", &format!("{probe} notrack accept"));

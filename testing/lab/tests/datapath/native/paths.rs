@@ -100,6 +100,7 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
         });
     };
     pair.announce();
+    sh(lab.fabric().namespace(), &format!("ip route add 10.32.0.0/12 via {}", h1.underlay()[0]));
     wait_for(to, NATIVE);
     assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
     assert_eq!(seen(lab, client.namespace(), &[server.ipv6().unwrap()]), Seen::Vxlan);
