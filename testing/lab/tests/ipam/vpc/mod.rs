@@ -1,4 +1,4 @@
-//! `mesh-aws` with real daemons, against moto. No packet crosses a VPC in these tests.
+//! `mesh-aws` with real daemons, against moto.
 
 mod cloud;
 mod proxy;
@@ -11,13 +11,13 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 use meshwork_api::model::{Ipam, StatusReport};
 use meshwork_api::vpc::VpcRoutes;
-use meshwork_lab::{Host, Lab, Progress, Running, eventually};
+use meshwork_lab::{Host, Lab, Progress, Running, eventually, native};
 use meshwork_sys::process::{Signal, signal};
 
 use self::cloud::{Cloud, run, set_key, spawn};
 use self::proxy::{PROXY, element};
 use crate::addresses::ManualPod;
-use crate::support::{wait_until, wait_until_healthy};
+use crate::support::{wait_for_ping, wait_until, wait_until_healthy};
 use crate::tools;
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -106,6 +106,49 @@ fn routes_follow_transfers_removal_and_drain_and_spare_foreign_ones() {
 }
 
 #[test]
+fn peers_stay_on_the_overlay_at_the_quota_and_go_native_below_it() {
+    let lab = Lab::build("vpcnative").unwrap().hosts(2).flags(1, native::FLAGS).flags(2, native::FLAGS).up().unwrap();
+    let (cloud, [one, two]) = (Cloud::start(&lab), [1, 2].map(|number| lab.host(number)));
+    let (table, pods) = (cloud.create_table(&cloud.vpc), [one, two].map(|host| host.pod("pod").unwrap()));
+    // The lab's router plays the VPC.
+    let copy_routes = || {
+        for (destination, target) in cloud.routes(&table) {
+            let Some(host) = lab.hosts().iter().find(|host| cloud.interface(host) == target) else { continue };
+            let gateway = host.underlay()[usize::from(destination.contains(':'))].to_string();
+            lab.fabric().namespace().exec(["ip", "route", "replace", &destination, "via", &gateway]).unwrap();
+        }
+    };
+    let uses = |family: usize, interface: &str| {
+        let [from, to] = pods.each_ref().map(|pod| [pod.ipv4().unwrap(), pod.ipv6().unwrap()][family]);
+        native::interface(one, from, to).is_ok_and(|used| used.starts_with(interface))
+    };
+
+    // The local route takes the place of the IPv6 one in this count.
+    let count = routes_of(&cloud, one).len();
+    cloud.behaviour().quota = Some(count);
+    let config = one.directory().join("mesh-aws.toml");
+    fs::write(&config, format!("route-table = [\"{table}\"]\n")).unwrap();
+    let flags = format!("--config {}", config.display());
+    let _first = spawn(one, &flags);
+    wait_for_status(one, 0, &format!("{count} installed"));
+    let _second = spawn(two, &flags);
+    wait_for_status(two, 0, "stay on the overlay");
+    copy_routes();
+    wait_until("native IPv6, which has its own quota, and VXLAN for IPv4", || {
+        uses(1, "eth0") && uses(0, "meshwork-vx")
+    });
+    wait_for_ping(&pods[0], &pods[1]);
+    assert!(!uses(0, "eth0"));
+
+    cloud.behaviour().quota = None;
+    wait_for_status(two, 0, &format!("{} installed, 0 over quota", routes_of(&cloud, two).len()));
+    copy_routes();
+    native::wait_for((one, &pods[0]), (two, &pods[1]), "eth0").unwrap();
+    wait_for_ping(&pods[0], &pods[1]);
+    assert!(!two.meshctl(&["status"]).unwrap().contains("until meshd has --native-routing"));
+}
+
+#[test]
 fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
     let lab = Lab::build("vpcquota").unwrap().hosts(1).environment(1, "MESHD_ENCRYPTION", "off").up().unwrap();
     let (cloud, host) = (Cloud::start(&lab), lab.host(1));
@@ -115,6 +158,7 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
 
     let planned = run(host, &format!("{flags} --dry-run"), 0);
     assert!(planned.contains(&format!("{table}: create {} via {}", HALVES[1], cloud.interface(host))), "{planned}");
+    assert!(planned.contains("add the table of subnet-"), "{planned}");
     assert!(cloud.behaviour().changes.is_empty() && !host.state().join("aws").exists());
 
     // The table's local route counts.
@@ -131,6 +175,7 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
     let form = format!("CreateSubnet&VpcId={}&CidrBlock=198.19.0.0/24", second_vpc(&cloud));
     let form = format!("CreateNetworkInterface&SubnetId={}", element(&cloud.ec2(&form), "subnetId").unwrap());
     let stranger = element(&cloud.ec2(&form), "networkInterfaceId").unwrap().to_owned();
+    assert!(run(host, &format!("{flags} --dry-run --interface {stranger}"), 1).contains("none of this host's"));
     cloud.behaviour().terminated.push(stranger.clone());
     let changes = cloud.behaviour().changes.clone();
     for (destination, target) in [(HALVES[1], &stranger), ("10.41.0.0/24", &cloud.gateway), ("10.33.0.0/24", &stranger)]
@@ -162,9 +207,12 @@ fn conflicts_and_the_quota_leave_prefixes_unrouted_and_are_reported() {
     host.restart().unwrap();
     wait_for_routes(&cloud, &other, || complete.clone());
     stop(agent);
+    cloud.behaviour().fixed = Some(proxy::error(403, "UnauthorizedOperation"));
     let _agent = spawn(host, "--withdraw");
-    wait_for_routes(&cloud, &other, || empty.clone());
-    wait_for_status(host, 0, "because of --withdraw");
+    wait_for_status(host, 1, "3 installed");
+    cloud.behaviour().fixed = None;
+    wait_for_status(host, 0, "withdrawal complete");
+    assert_eq!(cloud.routes(&other), empty);
 }
 
 #[test]
@@ -179,7 +227,7 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
 
     // Reads lag behind the writes, which are throttled at first.
     let outdated = cloud.ec2(&format!("DescribeRouteTables&RouteTableId.1={table}"));
-    cloud.behaviour().outdated = Some(outdated);
+    cloud.behaviour().outdated = vec![outdated.clone(); 3];
     cloud.behaviour().failures.extend([
         ("DescribeRouteTables", 400, "RequestExpired"),
         ("DescribeRouteTables", 500, "InternalError"),
@@ -188,8 +236,8 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
     ]);
     let agent = spawn(host, &flags);
     wait_for_routes(&cloud, &table, || complete.clone());
+    wait_until("the end of the outdated reads", || cloud.behaviour().outdated.is_empty());
     cloud.wait_for_syncs(&[host]);
-    cloud.behaviour().outdated = None;
     wait_for_status(host, 0, "3 installed");
     assert_eq!(cloud.behaviour().changes.len(), 3);
     assert_eq!(host.get::<StatusReport>("/v1/status").unwrap().vpc_routes.unwrap().throttled_requests, 2);
@@ -229,8 +277,14 @@ fn api_failures_are_retried_or_reported_with_a_remedy() {
     let ledger = host.state().join("aws/routes.json");
     fs::write(&ledger, &fs::read(&ledger).unwrap()[..40]).unwrap();
     assert!(run(host, "--purge", 1).contains("move it away"));
+    let agent = spawn(host, &flags);
+    wait_for_status(host, 1, "move it away");
     fs::remove_file(ledger).unwrap();
-    run(host, &format!("{flags} --purge"), 0);
+    wait_for_status(host, 0, "3 installed");
+    stop(agent);
+    // The purge outlasts reads that do not list the routes yet.
+    cloud.behaviour().outdated = vec![outdated];
+    run(host, "--purge", 0);
     assert_eq!(cloud.routes(&table).into_values().collect::<Vec<_>>(), ["local"]);
     wait_until_healthy(host);
 }
@@ -261,6 +315,9 @@ fn check_settings(cloud: &Cloud, host: &Host, flags: &str) {
     let elsewhere = cloud.create_table(&second_vpc(cloud));
     for (words, code, expected) in [
         (String::new(), 2, "set --route-table"),
+        ("--purge".to_owned(), 2, "no record of any routes"),
+        (format!("{flags} --node-subnet 192.0.2.0/24"), 0, "outside --node-subnet"),
+        (format!("{flags} --node-subnet 192.0.2.0/24,198.18.0.0/16"), 0, "create"),
         ("--route-table rtb-*".to_owned(), 2, "expected an ID"),
         (format!("{flags} --region us-east-1a"), 2, "expected a region"),
         (format!("{flags} --endpoint ftp://127.0.0.1"), 2, "must use https"),
@@ -344,6 +401,6 @@ fn wait_for_status(host: &Host, code: i32, words: &str) {
 fn stop(mut agent: Running) {
     // Signals are handled from before the first log line.
     wait_until("a started mesh-aws", || !agent.printed().is_empty());
-    signal(agent.id(), Signal::Terminate).unwrap();
+    signal(agent.id(), Signal::Term).unwrap();
     assert!(agent.wait_for_end(DEADLINE).unwrap().success());
 }
