@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{EncryptionTestResult, NativeSummary, PathsReport, StatusReport};
-use meshwork_lab::{native, took, took_within};
+use meshwork_lab::{Progress, eventually, native, took, took_within};
 
 use super::{NATIVE, Pair, Seen, TUNNEL, VXLAN, answers, attach, builder, filter, path, seen, sh, wait_for_reason};
 use crate::support::{wait_until, wait_until_healthy};
@@ -52,7 +52,14 @@ fn pods_are_routed_natively_once_the_underlay_delivers_their_addresses() {
     let report: StatusReport = h1.get("/v1/status").unwrap();
     assert_eq!(report.native_routing, Some(NativeSummary { eligible: 1, routed: 1 }));
     assert!(report.status.healthy, "{:?}", report.status.reasons);
-    assert_eq!(report.status.wire.map(|test| test.seen), Some(EncryptionTestResult::Clear));
+    // If the first self-test ran before any unencrypted path was up, the next follows after a minute.
+    eventually(Duration::from_secs(120), "an unencrypted test packet", || {
+        Ok(match h1.get::<StatusReport>("/v1/status")?.status.wire {
+            Some(test) if test.seen == EncryptionTestResult::Clear => Progress::Done(()),
+            other => Progress::Missing(format!("{other:?}")),
+        })
+    })
+    .unwrap();
 }
 
 #[test]
@@ -103,7 +110,9 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
     sh(lab.fabric().namespace(), &format!("ip route add 10.32.0.0/12 via {}", h1.underlay()[0]));
     wait_for(to, NATIVE);
     assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
-    assert_eq!(seen(lab, client.namespace(), &[server.ipv6().unwrap()]), Seen::Vxlan);
+    let (from6, to6) = (client.ipv6().unwrap(), server.ipv6().unwrap());
+    wait_until("IPv6 over VXLAN", || native::interface(h1, from6, to6).unwrap().starts_with(VXLAN));
+    assert_eq!(seen(lab, client.namespace(), &[to6]), Seen::Vxlan);
     wait_for_reason(h1, "h2", "no permitted IPv6 route");
 
     // The fabric still routes this address to h1, with the rest of that node's block.
