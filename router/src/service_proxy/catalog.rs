@@ -7,7 +7,7 @@ use std::sync::Arc;
 use meshwork_kubernetes::{ObjectKey, WatchEvent};
 use serde::{Deserialize, Serialize};
 
-use super::objects::{Node, Service, Slice};
+use super::objects::{NodeObject, Service, Slice};
 use super::plan::{self, Binding, Site};
 use crate::services::Frontend;
 
@@ -52,7 +52,7 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Catalog {
     site: Site,
-    node: Option<Node>,
+    node: Option<NodeObject>,
     /// Replace the addresses of the Node object.
     selected_addresses: Option<BTreeSet<IpAddr>>,
     /// Whether Services, slices and the Node have been listed.
@@ -103,7 +103,7 @@ impl Catalog {
         }
     }
 
-    pub(super) fn on_node(&mut self, event: WatchEvent<Node>) {
+    pub(super) fn on_node(&mut self, event: WatchEvent<NodeObject>) {
         match event {
             WatchEvent::Put(node) => self.node = Some(node),
             WatchEvent::Gone(_) => self.node = None,

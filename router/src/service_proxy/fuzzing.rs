@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use meshwork_kubernetes::WatchEvent;
 
 use super::catalog::Catalog;
-use super::objects::{Node, Service, Slice};
+use super::objects::{NodeObject, Service, Slice};
 use crate::datapath::kernel::balancer::Item;
 
 /// Plans a JSON array of a Node, Services and slices, and returns the number of backends. Panics on an element that the
 /// kernel would refuse, because that would fail the transaction of every Service.
 pub fn plan_service_objects(json: &[u8]) -> usize {
-    let Ok((node, services, slices)) = serde_json::from_slice::<(Node, Vec<Service>, Vec<Slice>)>(json) else {
+    let Ok((node, services, slices)) = serde_json::from_slice::<(NodeObject, Vec<Service>, Vec<Slice>)>(json) else {
         return 0;
     };
     let mut catalog = Catalog::new("node".to_owned());

@@ -243,7 +243,7 @@ impl Endpoint {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Node {
+pub(super) struct NodeObject {
     metadata: Metadata,
     spec: NodeSpec,
     status: NodeStatus,
@@ -273,7 +273,7 @@ struct NodeAddress {
     address: String,
 }
 
-impl Node {
+impl NodeObject {
     pub(super) fn zone(&self) -> Option<&str> {
         self.metadata.labels.get("topology.kubernetes.io/zone").map(String::as_str)
     }
