@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use data_encoding::HEXLOWER;
 use ipnet::Ipv4Net;
 use meshwork_api::dns::INTERNAL_NETWORK;
-use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, PodIdentity};
+use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, POLICY_BYPASS_NETWORK, PodIdentity};
 
 use crate::driver::{Driver, lock};
 use crate::error::{Error, Result};
@@ -28,9 +28,6 @@ pub(crate) const INTERFACE: &str = "eth";
 
 /// The namespace of reservations, so that policies do not take them for pods of `default` or of the network.
 const RESERVED_NAMESPACE: &str = "meshwork-reserved";
-
-/// The network of a lease whose container has a second interface that policy does not cover. `mesh-npc` reports such leases.
-const POLICY_BYPASS_NETWORK: &str = "Docker (published ports)";
 
 /// How long a container's start waits for `meshd`. It covers a restart, but does not hold up dockerd for long.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);

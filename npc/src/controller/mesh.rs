@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::event::PodChange;
-use meshwork_api::model::Lease;
+use meshwork_api::model::{Lease, POLICY_BYPASS_NETWORK};
 use meshwork_api::policy::{MeshPodsChange, NodePods};
 use meshwork_npc::{LocalNode, MeshNode, PodName};
 use meshwork_wire::record::PodKey;
@@ -23,9 +23,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long to keep nodes that a restarted daemon has not rediscovered, so that their pods' connections survive.
 const MISSING_NODE_GRACE: Duration = Duration::from_secs(300);
-
-/// The network that `mesh-docker` names in the lease of a container whose published ports bypass policy.
-const POLICY_BYPASS_NETWORK: &str = "Docker (published ports)";
 
 /// Sends the full set of local pod links after every change.
 pub(super) fn watch_links(client: &Client, updates: &SyncSender<Update>) {
