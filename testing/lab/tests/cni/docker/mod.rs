@@ -21,6 +21,16 @@ spec:
   policyTypes: [Egress]
 ";
 
+/// An upstream DNS server that answers every query with NXDOMAIN.
+const UPSTREAM: &str = r#"
+import socket
+server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+server.bind(("127.0.0.1", 5399))
+while True:
+    query, client = server.recvfrom(4096)
+    server.sendto(query[:2] + bytes([0x81, 0x83]) + query[4:], client)
+"#;
+
 /// Starts a policy controller with [`POLICY`], and waits until it is in force.
 fn enforce_policy(host: &Host) -> Running {
     let directory = host.directory().join("policies");
@@ -85,6 +95,8 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
 
 /// The machine has the network `shop` and no policy controller yet.
 fn check_ports_published_before_the_controller(machine: &Machine<'_>) {
+    // A node is unhealthy while its upstream is down.
+    machine.sh(&format!("start python3 -c '{UPSTREAM}'"));
     machine.sh("docker network create -d meshwork --ipam-driver meshwork --opt allow-policy-bypass=true other");
     machine.sh("serve --name early --network shop --publish 8080:80");
     machine.sh("serve --name exempt --network other --publish 8081:80");
