@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use meshwork_api::event::EventKind;
 
 use self::kernel::driver::{KernelEvent, KernelHealth};
+use self::kernel::native::NativeFlow;
 use self::kernel::probe::ProbeAddresses;
 use crate::observe::log::EventLog;
 
@@ -26,6 +27,8 @@ pub(crate) struct ProbeTargets {
     pub(crate) dns: Vec<SocketAddr>,
     /// The mesh's UDP port, while this node knows of others and reaches none.
     pub(crate) isolated_port: Option<u16>,
+    /// Empty unless peers are routed natively.
+    pub(crate) native: Vec<NativeFlow>,
 }
 
 pub(crate) fn record_news(events: &EventLog, news: KernelEvent) {

@@ -1,16 +1,21 @@
-//! Detects a host firewall that keeps pods from the outside.
+//! Detects a host firewall that keeps pods from the outside or from natively routed peers.
 //!
 //! There is no outside address that every node may probe, so this step evaluates the host's forward chains instead. It
 //! reports only a chain that drops IPv4 HTTPS through the default route whatever the addresses are.
+//!
+//! Native routing probes leave through the output chains, so the forward chains are evaluated for that traffic too.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use meshwork_sys::netlink::Netlink;
+
 use super::firewall::{Firewall, Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 use super::round::CLIENT_PORTS;
 use crate::datapath::kernel::legacy_tables::LegacyTables;
+use crate::datapath::kernel::native::NativeFlow;
 
 const HTTPS: u16 = 443;
 
@@ -20,6 +25,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 pub(super) struct Egress {
     legacy: LegacyTables,
+    native: Vec<NativeFlow>,
     /// The nftables generation in which no fault was found.
     clean: Option<u32>,
     next: Option<Instant>,
@@ -29,7 +35,20 @@ pub(super) struct Egress {
 
 impl Egress {
     pub(super) const fn new() -> Self {
-        Self { legacy: LegacyTables::new(false), clean: None, next: None, suspected: false, fault: None }
+        Self {
+            legacy: LegacyTables::new(false),
+            native: Vec::new(),
+            clean: None,
+            next: None,
+            suspected: false,
+            fault: None,
+        }
+    }
+
+    pub(super) fn set_native_flows(&mut self, flows: Vec<NativeFlow>) {
+        if self.native != flows {
+            (self.native, self.clean) = (flows, None);
+        }
     }
 
     /// Returns the fault, if two listings in a row showed it. One alone may have caught a firewall in mid-reload.
@@ -38,15 +57,43 @@ impl Egress {
         // iptables-legacy has no generation number.
         let has_legacy = self.legacy.any();
         if (has_legacy || generation != self.clean) && self.next.is_none_or(|next| started >= next) {
-            let cause = ipv4_uplink().and_then(|uplink| Firewall::read().certain_cause(&transits(uplink)));
+            let cause = self.find_fault();
             let confirmed = std::mem::replace(&mut self.suspected, cause.is_some());
             self.clean = generation.filter(|_| cause.is_none());
             self.next =
                 (confirmed || cause.is_none()).then(|| started + (started.elapsed() * COST_FACTOR).min(MAX_PAUSE));
-            self.fault = cause.filter(|_| confirmed).map(|cause| format!("pods cannot reach the outside: {cause}"));
+            self.fault = cause.filter(|_| confirmed);
         }
         self.fault.clone()
     }
+
+    fn find_fault(&self) -> Option<String> {
+        let uplink = ipv4_uplink();
+        if uplink.is_none() && self.native.is_empty() {
+            return None;
+        }
+        let firewall = Firewall::read();
+        match uplink.and_then(|uplink| firewall.certain_cause(&transits(uplink))) {
+            Some(cause) => Some(format!("pods cannot reach the outside: {cause}")),
+            None => self.native.iter().find_map(|flow| native_fault(&firewall, *flow)),
+        }
+    }
+}
+
+/// The usual remedy, accepting everything from pod links, would defeat a rule that keeps pods from private networks.
+fn native_fault(firewall: &Firewall, flow: NativeFlow) -> Option<String> {
+    let links = Netlink::connect().ok()?.links().ok()?;
+    let name = links.into_iter().find(|link| link.index == flow.interface)?.name;
+    let (source, destination) =
+        (SocketAddr::new(flow.source, CLIENT_PORTS.start), SocketAddr::new(flow.destination, HTTPS));
+    let packet = Packet { protocol: Protocol::Tcp, phase: Phase::Request, source, destination };
+    let transit = Transit { hook: Hook::Forward, from: Interface::Pod, to: Interface::named(&name)?, packet };
+    let chain = firewall.dropping_chain(&transit)?;
+    Some(format!(
+        "pods cannot reach natively routed peers: packets from {} to {} through {name} are dropped by {chain}; \
+         accept traffic between the pod ranges at the top of that chain, or turn off --native-routing",
+        flow.source, flow.destination
+    ))
 }
 
 /// The interface of the main table's best IPv4 default route, which the kernel lists first.

@@ -7,7 +7,7 @@
 //! - [`packet`], [`round`]: what is sent and what counts as success (sans-I/O)
 //! - [`prober`]: the thread that runs the rounds
 //! - [`firewall`], [`report`]: which chain drops a failed probe, and the message for the operator
-//! - [`egress`]: whether the host firewall lets pods reach the outside
+//! - [`egress`]: whether the host firewall lets pods reach the outside and natively routed peers
 //! - [`controller`]: whether `mesh-npc` is running
 
 pub(crate) mod controller;

@@ -143,6 +143,7 @@ impl Prober {
     fn plan(&mut self) -> Result<(BTreeSet<Check>, Option<u16>), NodeGone> {
         let mut targets = self.runtime.block_on(self.node.probe_targets())?;
         targets.addresses.retain(is_enabled);
+        self.egress.set_native_flows(std::mem::take(&mut targets.native));
         let mut checks = Check::all(&targets);
         if !self.policy_passes_probe() {
             checks.retain(|check| check.stage == Stage::Dns);

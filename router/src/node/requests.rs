@@ -137,6 +137,7 @@ impl Node {
             addresses: ProbeAddresses::of(config.range4, config.range6).into_iter().filter(in_use).collect(),
             dns: self.io.dns.iter().flat_map(|dns| dns.listening()).collect(),
             isolated_port: isolation.map(|_| self.host.listen().port()),
+            native: self.native.flows(),
         }
     }
 

@@ -85,6 +85,14 @@ impl Firewall {
         self.cause(transits, Truth::Yes)
     }
 
+    /// Names a chain that certainly drops the packet, without suggesting a command.
+    pub(super) fn dropping_chain(&self, transit: &Transit) -> Option<String> {
+        self.tables.iter().find_map(|table| {
+            let chain = table.chains.keys().find(|chain| table.drops(chain, transit) == Truth::Yes)?;
+            Some(format!("chain {} of {table}", chain.escape_debug()))
+        })
+    }
+
     fn cause(&self, transits: &[Transit], certainty: Truth) -> Option<String> {
         let (mut chains, mut commands) = (Vec::new(), Vec::new());
         for table in &self.tables {

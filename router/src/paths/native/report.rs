@@ -1,5 +1,6 @@
 //! Native routing in `status` and `paths`, and for diagnostics.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use meshwork_wire::PeerId;
 
 use super::path::{Path, Side};
 use super::{NativeRouting, Peer};
+use crate::datapath::kernel::native::NativeFlow;
 use crate::paths::vxlan_peers::VxlanPeers;
 
 /// Blocks that a reason names.
@@ -47,6 +49,18 @@ impl NativeRouting {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         })
+    }
+
+    /// One flow for each interface and family that carries native traffic.
+    pub(crate) fn flows(&self) -> Vec<NativeFlow> {
+        let routed = self.peers.iter().filter(|(id, _)| self.is_routed(**id));
+        let flows = routed.flat_map(|(_, peer)| &peer.paths).filter_map(|path| {
+            let address = |side| path.blocks(side, true).next().map(|block| block.last);
+            let (source, destination) = (address(Side::Local)?, address(Side::Remote)?);
+            let interface = path.link()?.interface;
+            Some(((interface, source.is_ipv6()), NativeFlow { interface, source, destination }))
+        });
+        flows.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     pub(crate) fn summary(&self) -> Option<NativeSummary> {

@@ -58,6 +58,14 @@ pub(crate) struct NativePath {
     pub(crate) mtu: u32,
 }
 
+/// A sample of the pod traffic that leaves natively through one interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NativeFlow {
+    pub(crate) interface: u32,
+    pub(crate) source: IpAddr,
+    pub(crate) destination: IpAddr,
+}
+
 /// The desired state of native routing.
 #[derive(Debug)]
 pub(crate) struct NativeTraffic {

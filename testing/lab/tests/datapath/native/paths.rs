@@ -131,6 +131,33 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
 }
 
 #[test]
+fn a_forward_rule_that_drops_native_traffic_on_the_sender_makes_it_unhealthy() {
+    let pair = Pair::routed(builder("nativefwd", 2));
+    let [(h1, client), (_, server)] = pair.ends();
+    let to = server.ipv4().unwrap();
+    wait_until_healthy(h1);
+    assert!(answers(client.namespace(), to));
+
+    sh(
+        h1.namespace(),
+        "nft 'add table inet host; add chain inet host private { type filter hook forward priority 0; }; \
+         add rule inet host private oifname eth0 ip daddr 10.0.0.0/8 drop'",
+    );
+    wait_until("a reason that names the chain and the remedy", || {
+        let status = h1.get::<StatusReport>("/v1/status").unwrap().status;
+        let expected = ["chain private of nftables table inet host", "turn off --native-routing"];
+        !status.healthy && status.reasons.iter().any(|reason| expected.iter().all(|words| reason.contains(words)))
+    });
+    assert!(!answers(client.namespace(), to));
+
+    // The drop rule stays, behind the suggested exception.
+    sh(h1.namespace(), "nft insert rule inet host private ip saddr 10.32.0.0/12 ip daddr 10.32.0.0/12 accept");
+    wait_until_healthy(h1);
+    pair.wait_for(NATIVE);
+    assert_eq!(pair.seen(), Seen::Native);
+}
+
+#[test]
 #[ignore = "takes minutes: make test-long"]
 fn a_low_mtu_or_a_host_firewall_that_would_drop_pod_traffic_leads_to_vxlan() {
     let pair = Pair::routed(builder("nativemtu", 2));
