@@ -191,8 +191,13 @@ impl Report {
     /// Columns are numbered, so that long names do not widen them.
     fn matrix(&self) -> String {
         let mut cells = BTreeMap::<(&str, &str), (Verdict, bool)>::new();
+        let mut native = BTreeSet::<(&str, &str)>::new();
         for row in &self.results {
             let Some(to) = &row.to else { continue };
+            // Both unencrypted paths have the same verdict, so only the detail tells them apart.
+            if row.result.detail.ends_with("permit native routing") {
+                native.insert((&row.from, to));
+            }
             let (worst, is_ping) = cells.entry((&row.from, to)).or_insert((Verdict::Skipped, false));
             (*worst, *is_ping) = (row.result.verdict.max(*worst), *is_ping || row.result.check == Check::PodToNode);
         }
@@ -207,10 +212,12 @@ impl Report {
         let mut text = style::heading(format!("{corner:width$}{numbers}").trim_end()) + "\n";
         for (from, label) in nodes.iter().zip(labels) {
             let cell = |to: &Node| {
-                let word = match cells.get(&(from.name.as_str(), to.name.as_str())) {
+                let pair = (from.name.as_str(), to.name.as_str());
+                let word = match cells.get(&pair) {
                     None => "-",
                     Some((Verdict::Failed, _)) => "FAILED",
                     Some((Verdict::Skipped, _)) => "skip",
+                    Some((Verdict::Unencrypted, _)) if native.contains(&pair) => "native",
                     Some((Verdict::Unencrypted, _)) => "vxlan",
                     Some((Verdict::Passed, true)) => "ping",
                     Some((Verdict::Passed, false)) => "ok",

@@ -89,9 +89,16 @@ export const via = (mesh, relays) => `via ${relays.map((id) => nameOf(mesh, id))
  */
 export function route(mesh, path) {
   if (!path.up) return path.idle ? { text: "idle", tone: "idle" } : { text: "down", tone: "bad" };
-  // A native path has the kind `vxlan`, and no UDP port.
-  if (path.kind === "vxlan" && path.endpoint?.endsWith(":0")) return { text: "native", tone: path.kind };
+  if (isNative(path)) return { text: "native", tone: path.kind };
   return { text: path.kind === "relay" ? `relay ${via(mesh, path.via)}` : path.kind, tone: path.kind };
+}
+
+/**
+ * A native path has the kind `vxlan`, and no UDP port.
+ * @param {Path} path
+ */
+export function isNative(path) {
+  return path.kind === "vxlan" && Boolean(path.endpoint?.endsWith(":0"));
 }
 
 /**

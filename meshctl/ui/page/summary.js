@@ -2,7 +2,7 @@
 
 import { element, span } from "./dom.js";
 import { count, number, percent } from "./format.js";
-import { clusters } from "./model.js";
+import { clusters, isNative } from "./model.js";
 
 /** @import { Mesh } from "./model.js" */
 
@@ -24,8 +24,8 @@ export function tiles(mesh) {
   const all = nodes.flatMap(({ path }) => path ?? []);
   const paths = all.filter((path) => !path.idle);
   const up = paths.filter((path) => path.up);
-  const kinds = [["direct", "direct"], ["relay", "relayed"], ["vxlan", "VXLAN"]].flatMap(([kind, word]) => {
-    const total = up.filter((path) => path.kind === kind).length;
+  const kinds = [["direct", "direct"], ["relay", "relayed"], ["vxlan", "VXLAN"], ["native", "native"]].flatMap(([kind, word]) => {
+    const total = up.filter((path) => (isNative(path) ? "native" : path.kind) === kind).length;
     return total ? `${number(total)} ${word}` : [];
   });
   if (paths.length < all.length) kinds.push(`${number(all.length - paths.length)} idle`);

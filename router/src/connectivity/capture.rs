@@ -61,6 +61,7 @@ fn judge(interfaces: &BTreeSet<String>, permitted: Permitted) -> (Verdict, Strin
         Some(name) if vxlan.is_some() && permitted.vxlan => {
             (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit VXLAN"))
         }
+        // The matrix of `meshctl` recognizes a native path by the end of this text.
         Some(name) if permitted.native && !is_ours(name) => {
             (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit native routing"))
         }
