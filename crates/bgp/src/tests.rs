@@ -147,7 +147,7 @@ fn keepalives_are_sent_and_a_silent_peer_is_dropped() {
 
 #[test]
 fn errors_are_explained_and_notified() {
-    let cases: [(Vec<u8>, &str, Option<[u8; 2]>); 6] = [
+    let cases: [(_, _, Option<[u8; 2]>); _] = [
         (b"HTTP/1.1 400 Bad Request\r\n".to_vec(), "BGP marker", Some([1, 1])),
         (frame(2, &[0; 5000]), "its length", Some([1, 2])),
         (frame(9, &[]), "invalid message", Some([1, 3])),
