@@ -33,6 +33,8 @@ const RATE_ROUNDS: usize = 31;
 const CONNECTIONS_PER_ROUND: usize = 10_000;
 
 const CHANGES: usize = 15;
+/// A proxy that is this slow gets fewer changes, but at least three.
+const CHANGES_TIME: Duration = Duration::from_secs(120);
 /// Longer than kube-proxy's default `minSyncPeriod`, so that no change waits for the previous one.
 const PAUSE: Duration = Duration::from_millis(1500);
 
@@ -234,7 +236,9 @@ impl<'a> Node<'a> {
                 (milliseconds(), written.join().unwrap())
             })
         };
-        self.client.namespace().run(|| (0..CHANGES).map(change).collect()).unwrap()
+        let deadline = Instant::now() + CHANGES_TIME;
+        let numbers = (0..CHANGES).take_while(|number| *number < 3 || Instant::now() < deadline);
+        self.client.namespace().run(|| numbers.map(change).collect()).unwrap()
     }
 }
 
