@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{EncryptionTestResult, NativeSummary, PathsReport, StatusReport};
-use meshwork_lab::{native, took, took_within};
+use meshwork_lab::{Progress, eventually, native, took, took_within};
 
 use super::{NATIVE, Pair, Seen, TUNNEL, VXLAN, answers, attach, builder, filter, path, seen, sh, wait_for_reason};
 use crate::support::{wait_until, wait_until_healthy};
@@ -52,7 +52,14 @@ fn pods_are_routed_natively_once_the_underlay_delivers_their_addresses() {
     let report: StatusReport = h1.get("/v1/status").unwrap();
     assert_eq!(report.native_routing, Some(NativeSummary { eligible: 1, routed: 1 }));
     assert!(report.status.healthy, "{:?}", report.status.reasons);
-    assert_eq!(report.status.wire.map(|test| test.seen), Some(EncryptionTestResult::Clear));
+    // If the first self-test ran before any unencrypted path was up, the next follows after a minute.
+    eventually(Duration::from_secs(120), "an unencrypted test packet", || {
+        Ok(match h1.get::<StatusReport>("/v1/status")?.status.wire {
+            Some(test) if test.seen == EncryptionTestResult::Clear => Progress::Done(()),
+            other => Progress::Missing(format!("{other:?}")),
+        })
+    })
+    .unwrap();
 }
 
 #[test]
@@ -103,7 +110,9 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
     sh(lab.fabric().namespace(), &format!("ip route add 10.32.0.0/12 via {}", h1.underlay()[0]));
     wait_for(to, NATIVE);
     assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
-    assert_eq!(seen(lab, client.namespace(), &[server.ipv6().unwrap()]), Seen::Vxlan);
+    let (from6, to6) = (client.ipv6().unwrap(), server.ipv6().unwrap());
+    wait_until("IPv6 over VXLAN", || native::interface(h1, from6, to6).unwrap().starts_with(VXLAN));
+    assert_eq!(seen(lab, client.namespace(), &[to6]), Seen::Vxlan);
     wait_for_reason(h1, "h2", "no permitted IPv6 route");
 
     // The fabric still routes this address to h1, with the rest of that node's block.
@@ -119,6 +128,33 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
     sh(lab.fabric().namespace(), &format!("ip route add {fixed} via {}", h2.underlay()[0]));
     wait_for(fixed, NATIVE);
     assert_eq!(seen(lab, client.namespace(), &[fixed]), Seen::Native);
+}
+
+#[test]
+fn a_forward_rule_that_drops_native_traffic_on_the_sender_makes_it_unhealthy() {
+    let pair = Pair::routed(builder("nativefwd", 2));
+    let [(h1, client), (_, server)] = pair.ends();
+    let to = server.ipv4().unwrap();
+    wait_until_healthy(h1);
+    assert!(answers(client.namespace(), to));
+
+    sh(
+        h1.namespace(),
+        "nft 'add table inet host; add chain inet host private { type filter hook forward priority 0; }; \
+         add rule inet host private oifname eth0 ip daddr 10.0.0.0/8 drop'",
+    );
+    wait_until("a reason that names the chain and the remedy", || {
+        let status = h1.get::<StatusReport>("/v1/status").unwrap().status;
+        let expected = ["chain private of nftables table inet host", "turn off --native-routing"];
+        !status.healthy && status.reasons.iter().any(|reason| expected.iter().all(|words| reason.contains(words)))
+    });
+    assert!(!answers(client.namespace(), to));
+
+    // The drop rule stays, behind the suggested exception.
+    sh(h1.namespace(), "nft insert rule inet host private ip saddr 10.32.0.0/12 ip daddr 10.32.0.0/12 accept");
+    wait_until_healthy(h1);
+    pair.wait_for(NATIVE);
+    assert_eq!(pair.seen(), Seen::Native);
 }
 
 #[test]
