@@ -129,6 +129,21 @@ fn clusters(name: &str, clusters: &[&str]) -> Lab {
     build.up().unwrap()
 }
 
+/// Replaces the table with the maps of release 0.1.0 and the rules that use them.
+fn released_table() -> String {
+    let table = "inet meshwork-services";
+    let mut commands = vec![format!("delete table {table}; add table {table}")];
+    for (ip, family) in [("ip", 4), ("ip6", 6)] {
+        commands.push(format!("add chain {table} to{family}"));
+        for size in 1..=16 {
+            let key = format!("{ip} daddr . meta l4proto . th dport . numgen random mod {size}");
+            commands.push(format!("add map {table} to{family}_{size} {{ typeof {key} : {ip} daddr . th dport; }}"));
+            commands.push(format!("add rule {table} to{family} dnat {ip} to {key} map @to{family}_{size}"));
+        }
+    }
+    commands.join("; ")
+}
+
 #[test]
 fn a_service_is_reachable_from_all_clusters_and_prefers_local_endpoints() {
     let lab = clusters("services", &["a", "a", "b"]);
@@ -172,6 +187,14 @@ fn a_service_is_reachable_from_all_clusters_and_prefers_local_endpoints() {
     wait_for_backends(pod, v4, &["there"]);
     one.exec(["nft", "delete", "table", "inet", "meshwork-services"]).unwrap();
     wait_for_backends(pod, v4, &["there"]);
+
+    one.stop().unwrap();
+    one.exec(["nft", &released_table()]).unwrap();
+    let table = || one.exec(["nft", "list table inet meshwork-services"]).unwrap();
+    assert!(table().contains("to6_16") && request(pod, v4, 80).is_none());
+    one.start().unwrap();
+    wait_for_backends(pod, v4, &["there"]);
+    assert!(!table().contains("to6_16"), "the released maps are removed");
 
     three.meshctl(&["service", "withdraw", "web.shop"]).unwrap();
     eventually(DEADLINE, "the name to go", || {
