@@ -7,7 +7,10 @@ use clap::Parser;
 use meshwork_image::{Architecture, Image, ImageError, Layer};
 
 /// The Meshwork binaries.
-const PROGRAMS: [&str; 6] = ["meshd", "meshctl", "mesh-npc", "mesh-cni", "mesh-cluster", "mesh-aws"];
+const PROGRAMS: [&str; 5] = ["meshd", "meshctl", "mesh-npc", "mesh-cni", "mesh-cluster"];
+
+/// Packed if present, because release 0.1.0 does not have them.
+const OPTIONAL_PROGRAMS: [&str; 1] = ["mesh-aws"];
 
 /// The alias of `mesh-cluster` that `meshd` runs for ring bootstrap.
 const ELECTION: &str = "mesh-elect";
@@ -90,7 +93,8 @@ fn firewall_tools(system: &Path) -> Result<Layer, ImageError> {
 }
 
 fn build(flags: &Flags) -> Result<u64, ImageError> {
-    let mut own = PROGRAMS.iter().map(|name| (flags.programs.join(name), format!("/bin/{name}")));
+    let optional = OPTIONAL_PROGRAMS.iter().filter(|name| flags.programs.join(name).exists());
+    let mut own = PROGRAMS.iter().chain(optional).map(|name| (flags.programs.join(name), format!("/bin/{name}")));
     let mut layer = firewall_tools(&flags.system)?;
     for file in flags.nft_fallback.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
         let file = file?;
