@@ -191,7 +191,7 @@ fn a_service_is_reachable_from_all_clusters_and_prefers_local_endpoints() {
     one.stop().unwrap();
     one.exec(["nft", &released_table()]).unwrap();
     let table = || one.exec(["nft", "list table inet meshwork-services"]).unwrap();
-    assert!(table().contains("to6_16") && request(pod, v4, 80).is_none());
+    assert!(table().contains("to6_16") && fetch(pod, v4, 80).1.is_none());
     one.start().unwrap();
     wait_for_backends(pod, v4, &["there"]);
     assert!(!table().contains("to6_16"), "the released maps are removed");
