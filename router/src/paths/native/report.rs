@@ -148,7 +148,7 @@ impl Peer {
         let (mut obstacles, mut unanswered, mut validating) = (Vec::new(), Vec::new(), Vec::new());
         for (path, family) in self.paths.iter().zip(["IPv4", "IPv6"]) {
             if path.link().is_none() {
-                obstacles.push(format!("the nodes have no permitted {family} route to each other in the underlay"));
+                obstacles.push(format!("the nodes have no permitted {family} route to each other; check their addresses and --trusted-subnet"));
             }
             // Without a working pair, the local blocks are down only for lack of a partner.
             let local =
