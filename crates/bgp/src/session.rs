@@ -91,7 +91,7 @@ impl Session {
         self.routes = routes;
     }
 
-    /// Ends the session for good, with a Cease notification (RFC 4486).
+    /// Ends the session permanently, with a Cease notification (RFC 4486).
     pub fn shut_down(&mut self) {
         self.close(BgpNotificationMessage::CeaseError(CeaseError::PeerDeConfigured { value: Box::default() }));
     }

@@ -178,7 +178,7 @@ pub(super) fn affinity(cluster: &Cluster<'_>) {
         let entries = cluster.lab.host(1).exec("nft list map inet meshwork-proxy affinity4".split(' ')).unwrap();
         entries.contains("10.96.0.24")
     };
-    // Each connection sets the timeout anew, so they have to pause for longer than it.
+    // Each connection restarts the timeout, so the pause between connections must exceed it.
     ask(client, ips(24)[0]);
     let mut last = Instant::now();
     wait_until("the affinity to time out", || {
