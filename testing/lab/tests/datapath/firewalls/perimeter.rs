@@ -6,6 +6,7 @@ use meshwork_lab::{Host, Lab, Namespace, Ping};
 use meshwork_sys::netns;
 
 use super::{PORT, TIMEOUT, assert_blocked, assert_reachable, listen, restart_with, sh};
+use crate::support::wait_for_local_route;
 
 /// A machine outside the mesh that uses a member as its default gateway.
 struct Outsider {
@@ -32,6 +33,8 @@ impl Outsider {
             ip route add default via {v4}1; ip route add default via {v6}1"
         );
         sh(&namespace, &inside);
+        wait_for_local_route(host.namespace(), format!("{v6}1").parse().unwrap());
+        wait_for_local_route(&namespace, format!("{v6}{number}").parse().unwrap());
         Self { namespace, addresses: [v4, v6].map(|prefix| format!("{prefix}{number}").parse().unwrap()) }
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use meshwork_lab::Ping;
 
 use super::{MARKER, Pair, SHARED, Seen, answers, builder, seen, sh, share_link};
-use crate::support::{finish_capture, wait_until};
+use crate::support::{finish_capture, wait_for_local_route, wait_until};
 
 #[test]
 fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
@@ -23,6 +23,7 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     let fabric = lab.fabric().namespace();
     let mac = sh(lab.host(2).namespace(), "ip -brief link show lan").split_whitespace().nth(2).unwrap().to_owned();
     sh(fabric, "ip address add 192.0.2.99/24 dev switch; ip address add 2001:db8::99/64 dev switch nodad");
+    wait_for_local_route(fabric, "2001:db8::99".parse().unwrap());
     let received = || sh(target.namespace(), "nft list counter inet test arrived");
     sh(
         target.namespace(),
@@ -31,7 +32,9 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     );
     let send = |source: IpAddr, gateway: &str| {
         let to = if source.is_ipv4() { target.ipv4() } else { target.ipv6() }.unwrap();
-        sh(fabric, &format!("ip address add {source} dev lo; ip route replace {to} via {gateway}"));
+        // Without `nodad`, an IPv6 address is tentative at first, even on `lo`, and cannot be bound.
+        let flags = if source.is_ipv6() { "nodad" } else { "" };
+        sh(fabric, &format!("ip address add {source} dev lo {flags}; ip route replace {to} via {gateway}"));
         fabric.run(|| std::net::UdpSocket::bind((source, 0))?.send_to(b"x", (to, 9))).unwrap().unwrap();
         // A barrier: the ping waits for the same neighbour entry.
         assert!(answers(fabric, gateway.parse().unwrap()));

@@ -77,7 +77,7 @@ fn the_listener_admits_members_and_nothing_else() {
 
     // A datagram cannot pose as coming from a TCP connection.
     lab.set_udp_blocked(3, false).unwrap();
-    stranger.exec(["ip", "address", "add", "100::1/128", "dev", "lo"]).unwrap();
+    stranger.exec(["ip", "address", "add", "100::1/128", "dev", "lo", "nodad"]).unwrap();
     let socket = stranger.namespace().run(|| UdpSocket::bind("[100::1]:1")).unwrap().unwrap();
     let forged = || relay.get::<Status>("/v1/status").unwrap().drops.get("forged").copied().unwrap_or_default();
     assert_eq!(forged(), 0);
