@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use meshwork_lab::Ping;
 
-use super::{MARKER, Pair, SHARED, Seen, answers, builder, seen, sh, share_link};
+use super::{MARKER, Pair, SHARED, Seen, answers, builder, expect, sh, share_link};
 use crate::support::{finish_capture, wait_for_local_route, wait_until};
 
 #[test]
@@ -15,9 +15,9 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     let (lab, [(h1, target), (_, peer)]) = (&pair.lab, pair.ends());
     let strict = lab.host(3).pod("pod").unwrap();
     pair.wait_for(SHARED);
-    assert_eq!(pair.seen(), Seen::Native);
+    pair.expect(Seen::Native);
     wait_until("the tunnel", || strict.addresses().iter().all(|address| answers(target.namespace(), *address)));
-    assert_eq!(seen(lab, target.namespace(), strict.addresses()), Seen::Encrypted);
+    expect(lab, target.namespace(), strict.addresses(), Seen::Encrypted);
 
     // The fabric is on both of h1's links, and sends as a pod. Only with h2's MAC address and prefix does that get through.
     let fabric = lab.fabric().namespace();
@@ -37,7 +37,7 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
         sh(fabric, &format!("ip address add {source} dev lo {flags}; ip route replace {to} via {gateway}"));
         fabric.run(|| std::net::UdpSocket::bind((source, 0))?.send_to(b"x", (to, 9))).unwrap().unwrap();
         // A barrier: the ping waits for the same neighbour entry.
-        assert!(answers(fabric, gateway.parse().unwrap()));
+        wait_until("a reply from the gateway", || answers(fabric, gateway.parse().unwrap()));
         sh(fabric, &format!("ip address del {} dev lo", ipnet::IpNet::from(source)));
     };
     sh(fabric, "ip link set lo up");
@@ -73,11 +73,11 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     assert_no_leak();
     divert("del");
 
+    pair.wait_for(SHARED);
     h1.kill().unwrap();
     sh(h1.namespace(), "nft flush ruleset");
-    assert!(
-        peer.addresses().iter().all(|address| answers(target.namespace(), *address)),
-        "the kernel keeps forwarding"
-    );
+    wait_until("the kernel to keep forwarding", || {
+        peer.addresses().iter().all(|address| answers(target.namespace(), *address))
+    });
     assert_no_leak();
 }

@@ -38,7 +38,7 @@ fn takeovers_and_changed_settings_lose_no_packet() {
     })
     .unwrap();
     assert_eq!(datagrams.lost, 0, "{datagrams:?}");
-    assert_eq!(pair.seen(), Seen::Encrypted);
+    pair.expect(Seen::Encrypted);
 }
 
 #[test]
@@ -62,13 +62,13 @@ fn native_routes_outlive_the_daemon_and_are_repaired_forced_off_and_purged() {
     sh(h1.namespace(), "nft flush ruleset; ip route flush table 6787; ip -6 route flush table 6787");
     pair.wait_for(NATIVE);
     wait_until("the guard", || sh(h1.namespace(), "nft list chains").contains("native_inbound"));
-    assert_eq!(pair.seen(), Seen::Native);
+    pair.expect(Seen::Native);
 
     for (mode, interface, expected) in [("force", TUNNEL, Seen::Encrypted), ("auto", NATIVE, Seen::Native)] {
         h1.meshctl(&["peer", "encryption", mode, "h2"]).unwrap();
         h2.meshctl(&["peer", "encryption", mode, "h1"]).unwrap();
         pair.wait_for(interface);
-        assert_eq!(pair.seen(), expected);
+        pair.expect(expected);
     }
 
     h1.stop().unwrap();

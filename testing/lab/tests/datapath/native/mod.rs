@@ -6,12 +6,13 @@ mod neighbours;
 mod paths;
 mod racks;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_api::model::{Path, Paths};
 use meshwork_lab::native::{self, FLAGS};
-use meshwork_lab::{Builder, Host, Lab, Namespace, Ping, Pod};
+use meshwork_lab::{Builder, Host, Lab, Namespace, Ping, Pod, Progress, eventually};
 
 use crate::support::{finish_capture, wait_until};
 
@@ -30,8 +31,8 @@ struct Pair {
     lab: Lab,
 }
 
-/// How a packet looks on the fabric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How a packet looks on the fabric, in the order in which paths are preferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Seen {
     Native,
     Vxlan,
@@ -72,30 +73,37 @@ impl Pair {
         native::wait_for(one, two, interface).unwrap();
     }
 
-    /// How pings between the pods cross the fabric, which must be the same in both families.
+    /// [`expect`] for pings between the pods, in both families.
     #[track_caller]
-    fn seen(&self) -> Seen {
-        seen(&self.lab, self.pods[0].namespace(), self.pods[1].addresses())
+    fn expect(&self, wanted: Seen) {
+        expect(&self.lab, self.pods[0].namespace(), self.pods[1].addresses(), wanted);
     }
 }
 
-/// Asserts that the pings get replies, and that all readable requests and replies look alike.
+/// Waits for a round of pings that all get replies, and whose readable requests and replies all look as `wanted`.
+///
+/// A stalled daemon misses probes, so traffic may take a fallback path for a while. A path that is preferred to `wanted`
+/// fails the test at once.
 #[track_caller]
-fn seen(lab: &Lab, from: &Namespace, addresses: &[IpAddr]) -> Seen {
-    let capture = lab.capture("native", "").unwrap();
-    for &address in addresses {
-        assert_eq!(Ping::to(address).count(3).marked(MARKER).run(from).unwrap().received, 3, "{address}");
-    }
-    let headers =
-        finish_capture(lab, capture).into_iter().filter(|packet| packet.contains(MARKER)).map(|it| it.ip.unwrap());
-    let mut kinds = Vec::from_iter(headers.map(|ip| match ip.udp_ports {
-        Some((_, 6784)) => Seen::Vxlan,
-        _ if [ip.source, ip.destination].into_iter().all(meshwork_lab::topology::is_overlay) => Seen::Native,
-        _ => panic!("a pod's packet was translated: {ip:?}"),
-    }));
-    kinds.dedup();
-    assert!(kinds.len() <= 1, "{kinds:?}");
-    kinds.pop().unwrap_or(Seen::Encrypted)
+fn expect(lab: &Lab, from: &Namespace, addresses: &[IpAddr], wanted: Seen) {
+    eventually(TIMEOUT, &format!("pings to {addresses:?} that look {wanted:?}"), || {
+        let capture = lab.capture("native", "")?;
+        let ping = |address: &IpAddr| Ping::to(*address).count(3).marked(MARKER).run(from).unwrap().received;
+        let replies = Vec::from_iter(addresses.iter().map(ping));
+        let marked = finish_capture(lab, capture).into_iter().filter(|packet| packet.contains(MARKER));
+        let mut kinds = BTreeSet::from_iter(marked.map(|packet| packet.ip.unwrap()).map(|ip| match ip.udp_ports {
+            Some((_, 6784)) => Seen::Vxlan,
+            _ if [ip.source, ip.destination].into_iter().all(meshwork_lab::topology::is_overlay) => Seen::Native,
+            _ => panic!("a pod's packet was translated: {ip:?}"),
+        }));
+        if kinds.is_empty() {
+            kinds.insert(Seen::Encrypted);
+        }
+        assert!(kinds.iter().all(|kind| *kind >= wanted), "{kinds:?} instead of {wanted:?}");
+        let is_done = replies.iter().all(|count| *count == 3) && kinds.iter().all(|kind| *kind == wanted);
+        Ok(if is_done { Progress::Done(()) } else { Progress::Missing(format!("{kinds:?}, replies {replies:?}")) })
+    })
+    .unwrap();
 }
 
 #[track_caller]

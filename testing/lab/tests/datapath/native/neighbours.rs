@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meshwork_lab::native;
 
-use super::{NATIVE, Pair, Seen, VXLAN, answers, attach, builder, new_namespace, seen, sh};
+use super::{NATIVE, Pair, Seen, VXLAN, answers, attach, builder, expect, new_namespace, sh};
 use crate::support::{can_ping, wait_until};
 
 const DENY_INGRESS: &str = "
@@ -27,7 +27,8 @@ fn policy_and_pool_isolation_filter_native_traffic() {
     fs::write(manifests.join("deny.yaml"), DENY_INGRESS).unwrap();
     wait_until("denied pings", || !server.addresses().iter().any(|address| answers(client.namespace(), *address)));
     pair.wait_for(NATIVE);
-    assert_eq!(seen(&pair.lab, server.namespace(), client.addresses()), Seen::Native, "egress is allowed");
+    // Egress is allowed.
+    expect(&pair.lab, server.namespace(), client.addresses(), Seen::Native);
     fs::remove_file(manifests.join("deny.yaml")).unwrap();
 
     // All IPv6 addresses of a node are in the block that is already routed.
@@ -35,7 +36,7 @@ fn policy_and_pool_isolation_filter_native_traffic() {
     wait_until("the pool", || h2.meshctl(&["pool", "list"]).unwrap().contains("db"));
     let [(member, _), (_other, addresses)] = [h1, h2].map(|host| attach(host, "db", &["--pool", "db"]));
     wait_until("a ping within the pool", || answers(&member, addresses[1]));
-    assert_eq!(seen(&pair.lab, &member, &addresses[1..]), Seen::Native);
+    expect(&pair.lab, &member, &addresses[1..], Seen::Native);
     assert!(addresses.iter().all(|address| !answers(client.namespace(), *address)));
 }
 
@@ -45,13 +46,13 @@ fn a_floating_address_leaves_the_native_route_of_its_block() {
     let pair = Pair::routed(builder("nativefloat", 3).flags(3, native::FLAGS));
     let (lab, [(_, home), (h2, client)]) = (&pair.lab, pair.ends());
     let (floating, from): (IpAddr, _) = ([10, 32, 0, 100].into(), client.ipv4().unwrap());
-    assert_eq!(native::interface(h2, from, floating).unwrap(), NATIVE);
+    wait_until("the route of the block", || native::interface(h2, from, floating).unwrap() == NATIVE);
     let (holder, _) = attach(lab.host(3), "lb", &["--floating-ip", &floating.to_string()]);
     sh(&holder, &format!("ip address add {floating}/32 dev eth0"));
     wait_until("the floating address", || answers(client.namespace(), floating));
     wait_until("VXLAN", || native::interface(h2, from, floating).unwrap().starts_with(VXLAN));
-    assert_eq!(seen(lab, client.namespace(), &[floating]), Seen::Vxlan);
-    assert_eq!(seen(lab, client.namespace(), home.addresses()), Seen::Native);
+    expect(lab, client.namespace(), &[floating], Seen::Vxlan);
+    expect(lab, client.namespace(), home.addresses(), Seen::Native);
 }
 
 #[test]
@@ -65,9 +66,9 @@ fn subnets_and_host_addresses_stay_in_the_overlay() {
     sh(h2.namespace(), &format!("{link}; ip address add 172.30.1.2/24 dev lan"));
     sh(&lan, "ip link set lan up; ip address add 172.30.1.9/24 dev lan");
     wait_until("the subnet route", || answers(client.namespace(), machine));
-    assert_eq!(seen(lab, client.namespace(), &[machine]), Seen::Encrypted);
-    assert_eq!(seen(lab, client.namespace(), &h2.underlay()), Seen::Vxlan);
-    assert_eq!(pair.seen(), Seen::Native);
+    expect(lab, client.namespace(), &[machine], Seen::Encrypted);
+    expect(lab, client.namespace(), &h2.underlay(), Seen::Vxlan);
+    pair.expect(Seen::Native);
 
     // The replies of a NodePort are routed with the pod's address, but leave with the host's.
     let _listener = server.namespace().run(|| TcpListener::bind("0.0.0.0:80")).unwrap().unwrap();

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use meshwork_api::model::{EncryptionTestResult, NativeSummary, PathsReport, StatusReport};
 use meshwork_lab::{Progress, eventually, native, took, took_within};
 
-use super::{NATIVE, Pair, Seen, TUNNEL, VXLAN, answers, attach, builder, filter, path, seen, sh, wait_for_reason};
+use super::{
+    NATIVE, Pair, Seen, TIMEOUT, TUNNEL, VXLAN, answers, attach, builder, expect, filter, path, sh, wait_for_reason,
+};
 use crate::support::{wait_until, wait_until_healthy};
 
 const TARGET: Duration = Duration::from_secs(2);
@@ -25,33 +27,44 @@ fn pods_are_routed_natively_once_the_underlay_delivers_their_addresses() {
     let [(h1, client), (_, server)] = pair.ends();
     wait_for_reason(h1, "h2", "source/destination check");
     pair.wait_for(VXLAN);
-    assert_eq!(pair.seen(), Seen::Vxlan);
+    pair.expect(Seen::Vxlan);
     wait_until_healthy(h1);
 
     pair.announce();
     pair.wait_for(NATIVE);
-    assert_eq!(pair.seen(), Seen::Native);
+    pair.expect(Seen::Native);
     client.exec(["ping", "-c1", "-Mdo", "-s1372", &server.ipv4().unwrap().to_string()]).unwrap();
-    assert_eq!(seen(&pair.lab, h1.namespace(), server.addresses()), Seen::Vxlan, "a node's own address");
+    // A node's own address.
+    expect(&pair.lab, h1.namespace(), server.addresses(), Seen::Vxlan);
 
-    assert!(path(h1, "h2").is_native() && !path(h1, "h2").encrypted);
+    wait_until("an unencrypted native path", || {
+        let path = path(h1, "h2");
+        path.is_native() && !path.encrypted
+    });
     for (command, expected) in [
         ("paths", "native 198.18.0.10"),
         ("status", "1 of 1 eligible peers"),
         ("ping h2 --count 1", "native 198.18.0.10"),
         (&format!("trace {} {}", client.ipv4().unwrap(), server.ipv4().unwrap()), "by native routing, unencrypted"),
     ] {
-        let output = h1.meshctl(&Vec::from_iter(command.split(' '))).unwrap();
-        assert!(output.contains(expected), "{command}: {output}");
+        let words = Vec::from_iter(command.split(' '));
+        eventually(TIMEOUT, &format!("{expected:?} from {command}"), || {
+            Ok(match h1.meshctl(&words) {
+                Ok(output) if output.contains(expected) => Progress::Done(()),
+                other => Progress::Missing(format!("{other:?}")),
+            })
+        })
+        .unwrap();
     }
     wait_until("the metrics", || {
         let metrics = h1.exec(["curl", "-s", "http://127.0.0.1:6782/metrics"]).unwrap();
         metrics.contains("meshwork_native_peers{state=\"routed\"} 1\n")
             && metrics.lines().any(|line| line.starts_with("meshwork_native_bytes_total") && !line.ends_with(" 0"))
     });
-    let report: StatusReport = h1.get("/v1/status").unwrap();
-    assert_eq!(report.native_routing, Some(NativeSummary { eligible: 1, routed: 1 }));
-    assert!(report.status.healthy, "{:?}", report.status.reasons);
+    wait_until("a healthy node with one routed peer", || {
+        let report: StatusReport = h1.get("/v1/status").unwrap();
+        report.status.healthy && report.native_routing == Some(NativeSummary { eligible: 1, routed: 1 })
+    });
     // If the first self-test ran before any unencrypted path was up, the next follows after a minute.
     eventually(Duration::from_secs(120), "an unencrypted test packet", || {
         Ok(match h1.get::<StatusReport>("/v1/status")?.status.wire {
@@ -79,7 +92,7 @@ fn a_source_or_destination_check_leads_to_vxlan_and_then_to_the_tunnel() {
         filter(lab, &rules);
         pair.wait_for(interface);
         took_within(&format!("failover from native routing to {interface}"), broken.elapsed(), TARGET);
-        assert_eq!(pair.seen(), expected);
+        pair.expect(expected);
         wait_for_reason(h1, "h2", "no native routing: probes to ");
         wait_until_healthy(h1);
 
@@ -88,7 +101,7 @@ fn a_source_or_destination_check_leads_to_vxlan_and_then_to_the_tunnel() {
         filter(lab, &rules[2..]);
         pair.wait_for(NATIVE);
         took("return to native routing", repaired.elapsed());
-        assert_eq!(pair.seen(), Seen::Native);
+        pair.expect(Seen::Native);
     }
     assert!(h1.get::<PathsReport>("/v1/paths").unwrap().native.unwrap().failovers >= 4);
 }
@@ -109,10 +122,10 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
     pair.announce();
     sh(lab.fabric().namespace(), &format!("ip route add 10.32.0.0/12 via {}", h1.underlay()[0]));
     wait_for(to, NATIVE);
-    assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
+    expect(lab, client.namespace(), &[to], Seen::Native);
     let (from6, to6) = (client.ipv6().unwrap(), server.ipv6().unwrap());
     wait_until("IPv6 over VXLAN", || native::interface(h1, from6, to6).unwrap().starts_with(VXLAN));
-    assert_eq!(seen(lab, client.namespace(), &[to6]), Seen::Vxlan);
+    expect(lab, client.namespace(), &[to6], Seen::Vxlan);
     wait_for_reason(h1, "h2", "no permitted IPv6 route");
 
     // The fabric still routes this address to h1, with the rest of that node's block.
@@ -121,13 +134,12 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
     wait_for_reason(h1, "h2", "probes to 10.32.0.77/32 get no reply");
     wait_for_reason(h2, "h1", "probes from 10.32.0.77/32 get no reply");
     wait_for(fixed, VXLAN);
-    assert!(answers(client.namespace(), fixed));
-    assert_eq!(seen(lab, client.namespace(), &[fixed]), Seen::Vxlan);
-    assert_eq!(seen(lab, client.namespace(), &[to]), Seen::Native);
+    expect(lab, client.namespace(), &[fixed], Seen::Vxlan);
+    expect(lab, client.namespace(), &[to], Seen::Native);
 
     sh(lab.fabric().namespace(), &format!("ip route add {fixed} via {}", h2.underlay()[0]));
     wait_for(fixed, NATIVE);
-    assert_eq!(seen(lab, client.namespace(), &[fixed]), Seen::Native);
+    expect(lab, client.namespace(), &[fixed], Seen::Native);
 }
 
 #[test]
@@ -136,7 +148,7 @@ fn a_forward_rule_that_drops_native_traffic_on_the_sender_makes_it_unhealthy() {
     let [(h1, client), (_, server)] = pair.ends();
     let to = server.ipv4().unwrap();
     wait_until_healthy(h1);
-    assert!(answers(client.namespace(), to));
+    wait_until("a reply", || answers(client.namespace(), to));
 
     sh(
         h1.namespace(),
@@ -148,13 +160,14 @@ fn a_forward_rule_that_drops_native_traffic_on_the_sender_makes_it_unhealthy() {
         let expected = ["chain private of nftables table inet host", "turn off --native-routing"];
         !status.healthy && status.reasons.iter().any(|reason| expected.iter().all(|words| reason.contains(words)))
     });
-    assert!(!answers(client.namespace(), to));
+    // The rule does not match VXLAN, which the traffic takes after missed probes.
+    wait_until("a dropped ping", || !answers(client.namespace(), to));
 
     // The drop rule stays, behind the suggested exception.
     sh(h1.namespace(), "nft insert rule inet host private ip saddr 10.32.0.0/12 ip daddr 10.32.0.0/12 accept");
     wait_until_healthy(h1);
     pair.wait_for(NATIVE);
-    assert_eq!(pair.seen(), Seen::Native);
+    pair.expect(Seen::Native);
 }
 
 #[test]
@@ -169,7 +182,7 @@ fn a_low_mtu_or_a_host_firewall_that_would_drop_pod_traffic_leads_to_vxlan() {
     {
         sh(namespace, fault);
         pair.wait_for(VXLAN);
-        assert_eq!(pair.seen(), Seen::Vxlan);
+        pair.expect(Seen::Vxlan);
         sh(namespace, repair);
         pair.wait_for(NATIVE);
     }

@@ -28,8 +28,8 @@ fn announced_blocks_are_routed_natively_and_withdrawn_ones_use_vxlan() {
     }
 
     racks.vtysh("configure terminal\nrouter bgp\nneighbor hosts shutdown");
+    wait_until("the withdrawal", || sh(&racks.routers[1], "ip route show proto bgp dev lan").is_empty());
     wait_for(VXLAN);
-    assert_eq!(sh(&racks.routers[1], "ip route show proto bgp dev lan"), "");
     racks.vtysh("configure terminal\nrouter bgp\nno neighbor hosts shutdown");
     wait_for(NATIVE);
 }
