@@ -143,6 +143,10 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     racks.wait_for_route(balanced, 1);
     wait_until("the load balancer through the other node", || reaches(CLIENT, balanced));
 
+    // The last step needs h2's cache, which is written up to 10 s after a change.
+    let cache = h2.state().join("bgp-cache");
+    wait_until("a current cache", || cache.join("snapshot.json").exists() && !cache.join("outdated").exists());
+
     // A daemon that knows its pods but not its Services must leave the router's routes in place.
     api.stop();
     h1.stop().unwrap();

@@ -6,15 +6,17 @@ use std::process::Output;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use meshwork_lab::{Binaries, Host, Lab, Running};
+use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually};
 use serde_json::Value;
 
 use super::proxy::{self, Behaviour, MOTO, Moto, PROXY, element};
-use crate::support::wait_until;
 use crate::tools;
 
 /// Contains the hosts' underlay addresses.
 const VPC_CIDR: &str = "198.18.0.0/16";
+
+/// moto is slow on a busy machine, and the proxy passes it one request at a time.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts every command line. The lab has no route out either.
 const ISOLATED: [&str; 4] = ["env", "-i", "AWS_EC2_METADATA_DISABLED=true", "AWS_REGION=us-east-1"];
@@ -42,7 +44,7 @@ impl Cloud {
         let line =
             [&ISOLATED[..], &variables, &[program.to_str().unwrap(), "--host", address, "--port", port]].concat();
         let mut server = namespace.spawn(line, &lab.name().directory().join("moto.log")).unwrap();
-        server.wait_for("Running on", Duration::from_secs(120)).unwrap();
+        server.wait_for("Running on", TIMEOUT).unwrap();
 
         let moto = Moto(namespace.clone());
         let create = |form: &str, id| element(&moto.administer("ec2", form).unwrap(), id).unwrap().to_owned();
@@ -117,7 +119,15 @@ impl Cloud {
         let reads = |host: &&Host| self.requests(host, "DescribeRouteTables");
         let more = if self.behaviour().is_paged { 7 } else { 3 };
         for (host, before) in hosts.iter().zip(hosts.iter().map(reads).collect::<Vec<_>>()) {
-            wait_until("further synchronisations", || reads(host) >= before + more);
+            eventually(TIMEOUT, "further synchronisations", || {
+                let count = reads(host) - before;
+                Ok(if count >= more {
+                    Progress::Done(())
+                } else {
+                    Progress::Missing(format!("{count} of {more} reads"))
+                })
+            })
+            .unwrap();
         }
     }
 }

@@ -76,6 +76,7 @@ fn routes_follow_transfers_removal_and_drain_and_spare_foreign_ones() {
     assert_eq!(cloud.behaviour().changes, before, "restarts change nothing");
 
     // h3 still reaches EC2, and does not learn of its removal.
+    lab.wait_until_ready(DEADLINE).unwrap();
     lab.partition(&[&[1, 2], &[3]]).unwrap();
     one.meshctl(&["peer", "remove", "h3", "--force"]).unwrap();
     let ipv6 = routes_of(&cloud, three).into_iter().filter(|(destination, _)| destination.contains(':')).collect();
