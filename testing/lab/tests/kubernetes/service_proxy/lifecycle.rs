@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::peers::{Server, ask, expect, expect_status};
 use super::{Cluster, at, cluster_ips as ips, flags, numbered};
+use crate::racks::wait_for_text;
 use crate::services::{endpoint, service, slice};
 use crate::support::{wait_until, wait_until_healthy};
 
@@ -31,9 +32,10 @@ pub(super) fn diagnostics(cluster: &Cluster<'_>) {
         ("10.96.0.22:80", "Service default/port has no ready endpoint"),
         ("10.96.0.99:80", "no Service has the address"),
     ] {
-        let report = trace(to).unwrap();
-        assert!(report.contains(step), "{report}");
+        wait_for_text(&[step], || trace(to).unwrap());
     }
+    // The metrics show the same periodic summary.
+    wait_until("a current summary", || cluster.summary().services == 6);
     let metrics = expect_status(h1.namespace(), SocketAddr::from(([127, 0, 0, 1], 6782)), "/metrics", "200");
     assert!(
         metrics.contains("meshwork_proxy_services 6\n") && metrics.contains("proxy_failures_total 0\n"),

@@ -61,6 +61,8 @@ pub(super) fn many_endpoints_get_equal_shares(cluster: &Cluster<'_>) {
     cluster.api.apply(&slice("many", "IPv4", &endpoints)).unwrap();
     cluster.api.apply(&numbered("many", 21, json!({}))).unwrap();
     wait_until("all backends", || h1.meshctl(&["services"]).unwrap().contains("and 46 more"));
+    // By default, the first flows expire after 30 s, before they are counted and reset.
+    h1.namespace().sysctl("net.netfilter.nf_conntrack_udp_timeout", "600").unwrap();
     let mut shares = BTreeMap::<String, usize>::new();
     let mut ports = 10_000..;
     wait_until("5,000 flows", || {
@@ -167,9 +169,13 @@ pub(super) fn affinity(cluster: &Cluster<'_>) {
         cluster.set_endpoints("sticky", first);
         expect(client, ips(24), first);
         expect(outside, node_ports, first);
-        let before = cluster.summary().backends;
         cluster.set_endpoints("sticky", all);
-        wait_until("the further backends", || cluster.summary().backends > before);
+        // The summary lags behind the kernel, so it could still count the backends of the previous round.
+        for (map, frontend) in ["backends4", "backends6"].into_iter().zip(ips(24)) {
+            let list = || cluster.lab.host(1).exec(["nft", "list", "map", "inet", "meshwork-proxy", map]).unwrap();
+            let elements = || list().matches(&format!("{} ", frontend.ip())).count();
+            wait_until("the further backends of all three protocols", || elements() == 3 * all.len());
+        }
         expect(client, ips(24), first);
         expect(outside, node_ports, first);
     }
@@ -214,7 +220,9 @@ pub(super) fn udp_and_sctp(cluster: &Cluster<'_>) {
     fs::write(&file, init).unwrap();
     cluster.client.exec(["socat", "-u", file.to_str().unwrap(), "IP4-SENDTO:10.96.0.25:132"]).unwrap();
     let translated = format!("src={} ", cluster.backends[2].pod.ipv4().unwrap());
-    let association = h1.exec(["conntrack", "-L", "-p", "sctp"]).unwrap();
+    let list = || h1.exec(["conntrack", "-L", "-p", "sctp"]).unwrap();
+    wait_until("an association", || !list().is_empty());
+    let association = list();
     assert!(association.contains(&translated) && association.contains("sport=8080"), "{association}");
 }
 
