@@ -13,7 +13,7 @@ use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::policy_routing::PolicyRouting;
-use super::{guard, migration, native, node_traffic, subnet_traffic, sysctls};
+use super::{guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -110,6 +110,9 @@ impl Filters {
             migration::append(&mut script, overlay, &self.perimeter.migrating_from, routing.nodes().is_some());
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
+        }
+        if self.perimeter.has_service_proxy {
+            proxy_source::append(&mut script, overlay);
         }
         let has_dnat = routing.nodes().is_some() || routing.subnets().is_some();
         native::firewall::append(&mut script, overlay, routing.native(), has_dnat);

@@ -30,6 +30,7 @@ mod pods;
 mod policy_interlock;
 mod policy_routing;
 pub(crate) mod probe;
+mod proxy_source;
 pub mod purge;
 mod reconcile;
 mod rules;
