@@ -9,7 +9,7 @@ use netgauze_bgp_pkt::iana::RouteRefreshSubcode;
 use netgauze_bgp_pkt::route_refresh::BgpRouteRefreshMessage;
 
 use crate::session::encode;
-use crate::{Asn, Community, Config, Family, NextHops, Routes, Session, open};
+use crate::{Asn, Community, Config, Family, NextHops, Restart, Routes, Session, open};
 
 /// One end of an external session.
 pub(crate) fn config(local_as: u32, peer_as: u32) -> Config {
@@ -21,7 +21,7 @@ pub(crate) fn config(local_as: u32, peer_as: u32) -> Config {
         router_id: v4,
         hold_time_s: 30,
         restart_time_s: Some(120),
-        is_restarting: true,
+        restart: Restart::ForwardingPreserved,
         next_hops: NextHops { v4: Some(v4), v6: Some(v6), link_local: None },
         communities: vec![Community::Standard(7), Community::Large([1, 2, 3])],
     }

@@ -46,12 +46,23 @@ pub struct Config {
     pub hold_time_s: u16,
     /// How long the peer keeps our routes after the connection is lost; `None` disables graceful restart.
     pub restart_time_s: Option<u16>,
-    /// Whether this process has not had a session with the peer yet (the Restart State bit).
-    pub is_restarting: bool,
+    /// What has happened since the previous session with the peer.
+    pub restart: Restart,
     /// Our addresses. A family is offered only if it has a next hop.
     pub next_hops: NextHops,
     /// Attached to every route. Those beyond [`MAX_COMMUNITIES`] are ignored.
     pub communities: Vec<Community>,
+}
+
+/// Determines the Restart State and Forwarding State bits of the graceful restart capability (RFC 4724, section 3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restart {
+    /// This process has had a session with the peer, and forwarding does not depend on it.
+    No,
+    /// This process is new, and the kernel has kept forwarding. The peer keeps its stale routes until the End-of-RIB marker.
+    ForwardingPreserved,
+    /// This process is new and found no forwarding state. The peer deletes its stale routes at once.
+    ForwardingLost,
 }
 
 /// The addresses to which the peer forwards.

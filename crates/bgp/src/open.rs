@@ -11,7 +11,7 @@ use netgauze_iana::address_family::{AddressFamily, AddressType};
 use netgauze_parse_utils::reader::SliceReader;
 use netgauze_parse_utils::traits::ParseFrom;
 
-use crate::{Config, Family, MAX_RESTART_TIME_S, SessionError};
+use crate::{Config, Family, MAX_RESTART_TIME_S, Restart, SessionError};
 
 /// What both sides have agreed on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,10 +53,11 @@ pub(crate) fn message(config: &Config) -> BgpMessage {
         capabilities.push(BgpCapability::ExtendedNextHopEncoding(encodings));
     }
     if let Some(seconds) = config.restart_time_s {
-        // Forwarding never depends on the session, so its state always counts as preserved.
-        let preserved = offered(config).map(|family| GracefulRestartAddressFamily::new(true, address_type(family)));
-        let (seconds, preserved) = (seconds.min(MAX_RESTART_TIME_S), preserved.collect::<Vec<_>>());
-        let restart = GracefulRestartCapability::new(config.is_restarting, false, seconds, preserved);
+        let is_preserved = config.restart != Restart::ForwardingLost;
+        let families =
+            offered(config).map(|family| GracefulRestartAddressFamily::new(is_preserved, address_type(family)));
+        let (seconds, families) = (seconds.min(MAX_RESTART_TIME_S), families.collect::<Vec<_>>());
+        let restart = GracefulRestartCapability::new(config.restart != Restart::No, false, seconds, families);
         capabilities.push(BgpCapability::GracefulRestartCapability(restart));
     }
     let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];

@@ -10,7 +10,7 @@ use netgauze_bgp_pkt::open::BgpOpenMessage;
 
 use crate::fuzzing::{config, refresh_request};
 use crate::session::{decode, encode};
-use crate::{Community, Config, Family, MAX_COMMUNITIES, NextHops, Routes, Session, SessionError, open};
+use crate::{Community, Config, Family, MAX_COMMUNITIES, NextHops, Restart, Routes, Session, SessionError, open};
 
 const OURS: u32 = 4_200_000_001;
 const THEIRS: u32 = 64_512;
@@ -66,6 +66,17 @@ fn end_of_rib_waits_for_complete_routes_and_a_split_leaves_no_gap() {
     session.set_routes(routes("10.32.0.0/13", true));
     assert_eq!(changes(&mut session), ["+10.32.0.0/13", "-10.32.0.0/12"]);
     assert_eq!(session.announced(), 1);
+}
+
+#[test]
+fn the_graceful_restart_bits_follow_the_kind_of_restart() {
+    for (restart, restarted, forwarding) in
+        [(Restart::No, 0, 0x80), (Restart::ForwardingPreserved, 0x80, 0x80), (Restart::ForwardingLost, 0x80, 0)]
+    {
+        let message = encode(&open::message(&Config { restart, ..config(OURS, THEIRS) }));
+        let capability: [u8; 12] = [64, 10, restarted, 120, 0, 1, 1, forwarding, 0, 2, 1, forwarding];
+        assert!(message.windows(capability.len()).any(|bytes| bytes == capability), "{restart:?}: {message:?}");
+    }
 }
 
 #[test]

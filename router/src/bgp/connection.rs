@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use meshwork_bgp::{Config, NextHops, Session, SessionError};
+use meshwork_bgp::{Config, NextHops, Restart, Session, SessionError};
 use meshwork_sys::tcp::{MAX_MD5_KEY_BYTES, set_md5_key};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -79,7 +79,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(peer: &BgpPeer, timers: Timers, is_restarting: bool) -> Result<Self, ConnectionError> {
+    pub(super) async fn open(peer: &BgpPeer, timers: Timers, restart: Restart) -> Result<Self, ConnectionError> {
         let local_as = peer.local_as.unwrap_or(peer.peer_as);
         let ttl = peer.multihop.unwrap_or(if local_as == peer.peer_as { INTERNAL_TTL } else { 1 });
         let interfaces = Interfaces::read()?;
@@ -103,7 +103,7 @@ impl Connection {
             router_id: next_hops.v4.unwrap_or_else(|| hashed_identifier(local)),
             hold_time_s: timers.hold_time_s,
             restart_time_s: timers.restart_time_s,
-            is_restarting,
+            restart,
             next_hops,
             communities: peer.communities.clone(),
         };

@@ -18,6 +18,7 @@ mod withdrawal;
 use std::io;
 use std::sync::Arc;
 
+use meshwork_bgp::Restart;
 use tokio::sync::oneshot;
 
 pub(crate) use self::withdrawal::purge;
@@ -47,16 +48,23 @@ pub(crate) fn check_ranges(bgp: &BgpConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers.
-pub(crate) fn start(bgp: Option<BgpConfig>, config: &Arc<Config>, node: &NodeHandle) -> io::Result<Option<Running>> {
+/// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers. `found_datapath` says
+/// whether that process's kernel objects were still in place.
+pub(crate) fn start(
+    bgp: Option<BgpConfig>,
+    config: &Arc<Config>,
+    node: &NodeHandle,
+    found_datapath: bool,
+) -> io::Result<Option<Running>> {
     withdrawal::start(config, bgp.as_ref().map(|bgp| bgp.peers.as_slice()).unwrap_or_default())?;
     let Some(bgp) = bgp else { return Ok(None) };
     let (runtime, (stop, stopped)) = (runtime()?, oneshot::channel());
+    let restart = if found_datapath { Restart::ForwardingPreserved } else { Restart::ForwardingLost };
     let (config, node) = (Arc::clone(config), node.clone());
     meshwork_supervisor::spawn_thread("bgp", move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = speaker::run(bgp, &config, &node) => {}
+                _ = speaker::run(bgp, &config, &node, restart) => {}
                 _ = stopped => {}
             }
         });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::model::{BgpSession, BgpState};
-use meshwork_bgp::{Asn, Family, Routes, SessionError};
+use meshwork_bgp::{Asn, Family, Restart, Routes, SessionError};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -35,17 +35,17 @@ struct Task {
     timers: Timers,
     inputs: Inputs,
     status: watch::Sender<BgpSession>,
-    is_restarting: bool,
+    restart: Restart,
     /// The latest protocol error since the session was last established.
     protocol_error: Option<SessionError>,
 }
 
 /// Runs until the runtime ends, and returns the session's status.
-pub(super) fn spawn(peer: BgpPeer, timers: Timers, inputs: Inputs) -> watch::Receiver<BgpSession> {
+pub(super) fn spawn(peer: BgpPeer, timers: Timers, restart: Restart, inputs: Inputs) -> watch::Receiver<BgpSession> {
     let (status, receiver) = watch::channel(initial_status(&peer));
     meshwork_supervisor::spawn(
         "BGP session",
-        Task { peer, timers, inputs, status, is_restarting: true, protocol_error: None }.run(),
+        Task { peer, timers, inputs, status, restart, protocol_error: None }.run(),
     );
     receiver
 }
@@ -81,7 +81,7 @@ impl Task {
 
     /// `Ok` if the session has to start again with other next hops, which is a graceful restart.
     async fn attempt(&mut self) -> Result<(), ConnectionError> {
-        let mut connection = Connection::open(&self.peer, self.timers, self.is_restarting).await?;
+        let mut connection = Connection::open(&self.peer, self.timers, self.restart).await?;
         self.inputs.routes.mark_changed();
         loop {
             tokio::select! {
@@ -114,7 +114,7 @@ impl Task {
 
     fn record_progress(&mut self, connection: &Connection) {
         let Some(negotiated) = connection.session.established() else { return };
-        (self.is_restarting, self.protocol_error) = (false, None);
+        (self.restart, self.protocol_error) = (Restart::No, None);
         self.status.send_modify(|status| {
             status.announced = connection.session.announced();
             if std::mem::replace(&mut status.state, BgpState::Established) == BgpState::Established {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_api::model::{API_VERSION, Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState};
-use meshwork_bgp::Routes;
+use meshwork_bgp::{Restart, Routes};
 use meshwork_kubernetes::Monitor;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -37,6 +37,7 @@ struct Speaker<'a> {
     bgp: &'a BgpConfig,
     config: &'a Config,
     node: &'a NodeHandle,
+    restart: Restart,
     routes: watch::Sender<Option<Arc<Routes>>>,
     interfaces: watch::Sender<Interfaces>,
     /// A peer stays once it has selected this node, so that a lost address shows as a failed session.
@@ -51,7 +52,7 @@ struct Speaker<'a> {
 }
 
 /// Runs until the event loop ends.
-pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> Result<(), NodeGone> {
+pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle, restart: Restart) -> Result<(), NodeGone> {
     let catalog = RefCell::new(Catalog::new(bgp.access.clone(), config.nickname.clone()));
     let monitor = bgp.kubernetes.as_ref().map(Monitor::new).unwrap_or_default();
     let watch_services = async {
@@ -64,6 +65,7 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle) -> R
         bgp: &bgp,
         config,
         node,
+        restart,
         routes: watch::Sender::default(),
         interfaces: watch::Sender::default(),
         peers: Vec::new(),
@@ -130,7 +132,7 @@ impl Speaker<'_> {
                     interfaces: self.interfaces.subscribe(),
                     node: self.node.clone(),
                 };
-                self.sessions.push(peer::spawn(peer.clone(), timers, inputs));
+                self.sessions.push(peer::spawn(peer.clone(), timers, self.restart, inputs));
                 self.peers.push(peer.clone());
             }
         }

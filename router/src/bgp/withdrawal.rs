@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use meshwork_bgp::Restart;
 use meshwork_kubernetes::DiskCache;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -103,7 +104,7 @@ async fn withdraw_from(peer: BgpPeer) {
 }
 
 async fn attempt(peer: &BgpPeer) -> Result<(), ConnectionError> {
-    let mut connection = Connection::open(peer, WITHOUT_RESTART, false).await?;
+    let mut connection = Connection::open(peer, WITHOUT_RESTART, Restart::No).await?;
     while connection.session.established().is_none() {
         connection.step().await?;
     }

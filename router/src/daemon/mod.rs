@@ -30,7 +30,7 @@ use meshwork_identity::{Identity, Secrets};
 use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
 use meshwork_state::NodeState;
 use meshwork_supervisor as supervisor;
-use meshwork_sys::netlink::Netlink;
+use meshwork_sys::netlink::{Netlink, TableFamily, firewall_table};
 use meshwork_sys::nft;
 use meshwork_sys::process::raise_open_file_limit;
 use meshwork_sys::tun::{Tun, TunOptions};
@@ -193,6 +193,7 @@ async fn run(
     let (address_sender, address_events) = mpsc::unbounded_channel();
     let config = Arc::new(config);
     let found_tun = Netlink::connect()?.link(TUN_NAME)?.is_some();
+    let found_datapath = found_tun && firewall_table(TableFamily::Inet, guard::TABLE_NAME)?.is_some();
     let (node, requests) = NodeHandle::new();
     let seek = node::relay_finder(node.clone());
     let (queries, query_queue) = multicast_policy::channel();
@@ -222,7 +223,7 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
-    let bgp = crate::bgp::start(bgp, &config, &node)?;
+    let bgp = crate::bgp::start(bgp, &config, &node, found_datapath)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
