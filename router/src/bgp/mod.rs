@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 pub(crate) use self::withdrawal::purge;
 use crate::config::{BgpConfig, Config, ConfigError};
 use crate::node::NodeHandle;
+use crate::service_proxy::ServiceProxy;
 
 /// Dropping this closes the connections without a notification, so the routers keep the routes for the next process.
 pub(crate) struct Running {
@@ -54,6 +55,7 @@ pub(crate) fn start(
     bgp: Option<BgpConfig>,
     config: &Arc<Config>,
     node: &NodeHandle,
+    proxy: Option<ServiceProxy>,
     found_datapath: bool,
 ) -> io::Result<Option<Running>> {
     withdrawal::start(config, bgp.as_ref().map(|bgp| bgp.peers.as_slice()).unwrap_or_default())?;
@@ -64,7 +66,7 @@ pub(crate) fn start(
     meshwork_supervisor::spawn_thread("bgp", move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = speaker::run(bgp, &config, &node, restart) => {}
+                _ = speaker::run(bgp, &config, &node, proxy, restart) => {}
                 _ = stopped => {}
             }
         });

@@ -21,6 +21,7 @@ use crate::config::{BgpConfig, BgpPeer, Config};
 use crate::ipam::owners::OwnPrefixes;
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::health::Measurement;
+use crate::service_proxy::{Readiness, ServiceProxy};
 
 /// Bounds the delay of a route change, and batches the changes of a rollout.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,6 +38,9 @@ struct Speaker<'a> {
     bgp: &'a BgpConfig,
     config: &'a Config,
     node: &'a NodeHandle,
+    proxy: Option<ServiceProxy>,
+    /// Of the proxy. kube-proxy is assumed to be serving.
+    readiness: Readiness,
     restart: Restart,
     routes: watch::Sender<Option<Arc<Routes>>>,
     interfaces: watch::Sender<Interfaces>,
@@ -46,13 +50,21 @@ struct Speaker<'a> {
     own: Option<OwnPrefixes>,
     prefixes: Vec<BgpPrefix>,
     is_over_limit: bool,
+    /// Whether Service addresses are waiting for the proxy.
+    is_withholding: bool,
     /// Whether the routers have been left with the previous process's routes for as long as a restart may take.
     is_overdue: bool,
     address_error: Option<String>,
 }
 
 /// Runs until the event loop ends.
-pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle, restart: Restart) -> Result<(), NodeGone> {
+pub(super) async fn run(
+    bgp: BgpConfig,
+    config: &Config,
+    node: &NodeHandle,
+    proxy: Option<ServiceProxy>,
+    restart: Restart,
+) -> Result<(), NodeGone> {
     let catalog = RefCell::new(Catalog::new(bgp.access.clone(), config.nickname.clone()));
     let monitor = bgp.kubernetes.as_ref().map(Monitor::new).unwrap_or_default();
     let watch_services = async {
@@ -65,6 +77,8 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle, rest
         bgp: &bgp,
         config,
         node,
+        proxy,
+        readiness: Readiness::Starting,
         restart,
         routes: watch::Sender::default(),
         interfaces: watch::Sender::default(),
@@ -73,6 +87,7 @@ pub(super) async fn run(bgp: BgpConfig, config: &Config, node: &NodeHandle, rest
         own: None,
         prefixes: Vec::new(),
         is_over_limit: false,
+        is_withholding: false,
         is_overdue: false,
         address_error: None,
     };
@@ -100,9 +115,13 @@ impl Speaker<'_> {
                 None
             };
             let is_overdue = started.elapsed().as_secs() >= self.bgp.restart_time_s.map_or(0, u64::from);
-            let has_changed = catalog.borrow_mut().take_changed() || own != self.own || is_overdue != self.is_overdue;
+            let readiness = self.proxy.as_ref().map_or(Readiness::Serving, ServiceProxy::readiness);
+            let has_changed = catalog.borrow_mut().take_changed()
+                || own != self.own
+                || is_overdue != self.is_overdue
+                || readiness != self.readiness;
             if has_changed {
-                (self.own, self.is_overdue) = (own, is_overdue);
+                (self.own, self.is_overdue, self.readiness) = (own, is_overdue, readiness);
                 self.update_routes(&catalog.borrow());
             }
             let sessions = Vec::from_iter(self.sessions.iter().map(|session| session.borrow().clone()));
@@ -143,7 +162,11 @@ impl Speaker<'_> {
         let Some(own) = &self.own else { return };
         let mut kinds = BTreeMap::<IpNet, BgpPrefixKind>::new();
         // A drained node is about to go away, and other nodes serve the same addresses.
-        let addresses = if own.is_draining { Vec::new() } else { catalog.addresses() };
+        let mut addresses = if own.is_draining { Vec::new() } else { catalog.addresses() };
+        self.is_withholding = self.readiness != Readiness::Serving && !addresses.is_empty();
+        if self.is_withholding {
+            addresses.clear();
+        }
         self.is_over_limit = addresses.len() > MAX_SERVICE_ADDRESSES;
         for (address, kind) in addresses.into_iter().take(MAX_SERVICE_ADDRESSES) {
             kinds.entry(address.into()).or_insert(kind);
@@ -152,7 +175,13 @@ impl Speaker<'_> {
             kinds.extend(own.prefixes.iter().map(|prefix| (*prefix, BgpPrefixKind::Pods)));
         }
         kinds.retain(|prefix, kind| self.bgp.access.has_clients(*kind, prefix));
-        let is_complete = self.bgp.kubernetes.is_none() || catalog.is_complete() || self.is_overdue;
+        let are_services_settled = match self.readiness {
+            // The router keeps the previous process's routes, which kube-proxy may still be serving.
+            Readiness::Starting => false,
+            Readiness::Serving => catalog.is_complete(),
+            Readiness::Failing => true,
+        };
+        let is_complete = self.bgp.kubernetes.is_none() || are_services_settled || self.is_overdue;
         self.routes
             .send_replace(Some(Arc::new(Routes { prefixes: BTreeSet::from_iter(kinds.keys().copied()), is_complete })));
         self.prefixes = kinds.into_iter().map(|(prefix, kind)| BgpPrefix::new(prefix, kind)).collect();
@@ -185,8 +214,13 @@ impl Speaker<'_> {
         let over_limit = self.is_over_limit.then(|| {
             format!("BGP announces only the first {MAX_SERVICE_ADDRESSES} Service addresses; narrow their ranges")
         });
+        let withheld = (self.is_withholding && !sessions.is_empty()).then(|| {
+            "BGP announces no Service addresses, because the service proxy has not installed its rules; resolve the proxy's \
+             problems in `meshctl status`"
+                .to_owned()
+        });
         let watches = monitor.health().faults.into_iter().map(|fault| format!("BGP: {fault}"));
-        down.chain(unsent).chain(over_limit).chain(watches).chain(self.address_error.clone()).collect()
+        down.chain(unsent).chain(over_limit).chain(withheld).chain(watches).chain(self.address_error.clone()).collect()
     }
 
     fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<String>)) -> Bgp {

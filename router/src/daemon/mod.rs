@@ -223,13 +223,13 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
-    let bgp = crate::bgp::start(bgp, &config, &node, found_datapath)?;
+    let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
+    let bgp = crate::bgp::start(bgp, &config, &node, service_proxy.clone(), found_datapath)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
     let reload = secrets::reload(Arc::clone(&config), signals.hangup, node.clone(), credentials.rotator());
     supervisor::spawn("secret reloader", reload);
-    let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
     let streams = StreamSlots::default();
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let mut context = Context::new(services, Some(credentials));

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::HealthChecks;
-use super::{Shared, lock};
+use super::{Readiness, Shared, lock};
 use crate::config::has_ipv6;
 use crate::runtime_files;
 
@@ -123,7 +123,7 @@ async fn accept(listener: TcpListener, port: u16, shared: Arc<Shared>, slots: Ar
 }
 
 fn respond(shared: &Shared, port: u16, path: &str) -> Response {
-    let is_healthy = lock(&shared.status).is_healthy();
+    let is_healthy = lock(&shared.status).readiness() == Readiness::Serving;
     let code = |is_ok| if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if let Some(check) = shared.health_checks.borrow().get(&port) {
         let body = json!({

@@ -56,7 +56,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 
-/// Load balancers are told to avoid the node once its rules have been out of date for this long.
+/// Load balancers and BGP routers are told to avoid the node once its rules have been out of date for this long.
 const MAX_FAILURE_TIME: Duration = Duration::from_secs(30);
 
 /// These keep a listing within the response limit of the API's client.
@@ -89,9 +89,23 @@ struct Status {
     kube_proxy_fault: Option<String>,
 }
 
+/// Whether this node should receive Service traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// No rules are installed yet.
+    Starting,
+    Serving,
+    /// The kernel has refused the rules for [`MAX_FAILURE_TIME`].
+    Failing,
+}
+
 impl Status {
-    fn is_healthy(&self) -> bool {
-        self.has_rules && self.failure.as_ref().is_none_or(|(since, _)| since.elapsed() < MAX_FAILURE_TIME)
+    fn readiness(&self) -> Readiness {
+        match &self.failure {
+            Some((since, _)) if since.elapsed() >= MAX_FAILURE_TIME => Readiness::Failing,
+            _ if self.has_rules => Readiness::Serving,
+            _ => Readiness::Starting,
+        }
     }
 }
 
@@ -155,6 +169,10 @@ impl ServiceProxy {
         if let Err(error) = runtime_files::remove(&file) {
             tracing::warn!(%error, path = %file.display(), "failed to remove a runtime file");
         }
+    }
+
+    pub(crate) fn readiness(&self) -> Readiness {
+        lock(&self.0.status).readiness()
     }
 
     /// The frontends that fit in a response, and the number of the others.

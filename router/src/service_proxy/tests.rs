@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use meshwork_kubernetes::{ObjectKey, WatchEvent};
 use proptest::prelude::*;
@@ -8,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::catalog::Catalog;
 use super::ledger::Ledger;
+use super::{MAX_FAILURE_TIME, Readiness, Status};
 use crate::datapath::kernel::balancer::{Item, Scope, TCP};
 use crate::services::Frontend;
 
@@ -186,5 +188,20 @@ proptest! {
                 prop_assert_eq!(&kernel, &BTreeSet::from_iter(catalog.bindings().flat_map(|binding| binding.items())));
             }
         }
+    }
+}
+
+#[test]
+fn a_node_serves_from_its_first_rules_until_failures_persist() {
+    let readiness = |has_rules, failing_for: Option<Duration>| {
+        let failure = failing_for.map(|time| (Instant::now().checked_sub(time).unwrap(), String::new()));
+        Status { has_rules, failure, ..Status::default() }.readiness()
+    };
+    for failing_for in [None, Some(Duration::ZERO)] {
+        assert_eq!(readiness(false, failing_for), Readiness::Starting);
+        assert_eq!(readiness(true, failing_for), Readiness::Serving);
+    }
+    for has_rules in [false, true] {
+        assert_eq!(readiness(has_rules, Some(MAX_FAILURE_TIME)), Readiness::Failing);
     }
 }
