@@ -42,7 +42,7 @@ fn chart_flags(host: &Host, directory: &Path) -> Vec<String> {
     host.exec(line).unwrap().lines().filter_map(flag).collect()
 }
 
-fn kube_proxy(host: &Host, kubeconfig: &Path) -> Running {
+pub(crate) fn kube_proxy(host: &Host, kubeconfig: &Path) -> Running {
     let line = format!(
         "{} --kubeconfig={} --hostname-override={} --proxy-mode=nftables --cluster-cidr=10.32.0.0/12,fd4d:6573:6877::/48 \
          --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0 --oom-score-adj=0",

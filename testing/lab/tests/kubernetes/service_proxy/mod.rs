@@ -1,6 +1,7 @@
 //! The service proxy on two nodes, against a real API server. No controller runs, so the test writes the EndpointSlices.
 //! The third host is outside the cluster and runs the API server.
 
+mod combinations;
 mod lifecycle;
 mod peers;
 mod traffic;
