@@ -194,6 +194,8 @@ pub enum TraceCause {
     Firewall,
     /// One of Meshwork's own filters dropped the packet.
     MeshFilter,
+    /// The source is outside the mesh, and no setting permits it.
+    OutsideSource,
     /// The destination is a node that is not exposed.
     HostHidden,
     /// The kernel has no usable route.

@@ -96,6 +96,8 @@ pub(crate) async fn run(
         None => false,
     };
     let destination = directory.destination(&request.destination, is_cluster_service)?;
+    // Clusters may use the same Service range.
+    let proxy = proxy.filter(|_| directory.is_in_own_cluster(&source.node));
     let mut trace = Trace {
         node,
         proxy,

@@ -132,6 +132,11 @@ impl Directory {
         })
     }
 
+    pub(super) fn is_in_own_cluster(&self, node: &PeerName) -> bool {
+        let cluster = self.nodes.iter().find(|known| known.node.id == node.id).map(|known| &known.cluster);
+        cluster == self.nodes.first().map(|own| &own.cluster)
+    }
+
     /// `NAMESPACE/NAME` of the exported Service with this address.
     pub(super) fn service(&self, address: IpAddr) -> Option<String> {
         let service = self.services.iter().find(|service| service.addresses.contains(&address))?;

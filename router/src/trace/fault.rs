@@ -13,6 +13,9 @@ use crate::health::firewall::Culprit;
 /// The common prefix of Meshwork's tables, and of the devices that lead to other nodes.
 const OWN_PREFIX: &str = "meshwork";
 
+/// The counter of all rules that drop packets from outside the mesh, as nft lists it.
+const OUTSIDE_SOURCE: &str = "counter name \"outside_source\"";
+
 /// What the node knows apart from the journey.
 #[derive(Debug, Default)]
 pub(super) struct Circumstances {
@@ -72,10 +75,8 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
             "a node with isolated pods does not forward between docker_gwbridge and the mesh",
         )
         .failed(Cause::PoolIsolation, "use a published port, or connect both containers to the same network"),
-        (guard::TABLE_NAME, _) if text.is_some_and(|rule| rule.contains(&format!("\"{}\"", announced::COMMENT))) => {
-            let source = journey.first.source.ip();
-            Step::ok(Stage::Firewall, "", format!("{source} may not send unencrypted traffic to announced addresses"))
-                .failed(Cause::MeshFilter, "to permit it, add it to --bgp-allow-unencrypted on that node")
+        (guard::TABLE_NAME, _) if text.is_some_and(|rule| rule.contains(OUTSIDE_SOURCE)) => {
+            by_perimeter(journey, chain, text.map_or("", String::as_str))
         }
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
@@ -92,6 +93,32 @@ fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step
             step.failed(Cause::MeshFilter, "look up the rule's counter under Drop reasons in the troubleshooting guide")
         }
         _ => by_other_firewall(chain, known.culprit),
+    }
+}
+
+/// Three kinds of rule share the counter. Only the end of a long rule is certain to be in `rule`.
+fn by_perimeter(journey: &Journey, chain: &str, rule: &str) -> Step {
+    let (source, address) = (journey.first.source.ip(), journey.first.destination.ip());
+    let refused = |what: &str, remedy: &str| {
+        Step::ok(Stage::Firewall, "", format!("{source} is outside the mesh and may not {what}"))
+            .failed(Cause::OutsideSource, format!("to permit it, add it to {remedy}"))
+    };
+    if rule.contains(&format!("comment \"{}\"", announced::COMMENT)) {
+        let remedy = match chain {
+            "sources" => {
+                "--bgp-allow-unencrypted on that node, or for only external IPs and load balancers to \
+                 --bgp-allow-unencrypted-services"
+            }
+            _ => "--bgp-allow-unencrypted on that node",
+        };
+        refused("send unencrypted traffic to announced addresses", remedy)
+    } else if rule.contains("@allowed_sources") {
+        refused("enter it through this node", "--allow-source on that node")
+    } else {
+        let detail = format!("no service proxy on this node translates {address} for this port and protocol");
+        let remedy = "compare the port and protocol with `kubectl get services --all-namespaces`, and check that \
+                      kube-proxy or --service-proxy runs on that node";
+        Step::ok(Stage::Service, "", detail).failed(Cause::NoEndpoints, remedy)
     }
 }
 
@@ -241,6 +268,28 @@ mod tests {
                 Some(expected),
                 "{table}"
             );
+        }
+    }
+
+    #[test]
+    fn the_rules_that_count_outside_sources_are_told_apart() {
+        let (unlisted, bgp) = ("ip saddr != @allowed_sources4", " comment \"bgp\"");
+        for (chain, matches, comment, expected, remedy) in [
+            ("from_outside", unlisted, "", Cause::OutsideSource, "--allow-source"),
+            ("from_outside", unlisted, bgp, Cause::OutsideSource, "--bgp-allow-unencrypted on"),
+            ("hide", unlisted, bgp, Cause::OutsideSource, "--bgp-allow-unencrypted on"),
+            ("sources", "ip daddr 203.0.113.0/24", bgp, Cause::OutsideSource, "--bgp-allow-unencrypted-services"),
+            ("from_outside", "ip daddr 203.0.113.0/24", "", Cause::NoEndpoints, "port and protocol"),
+        ] {
+            let mut journey = journey(Checkpoint::Before(Hook::Forward));
+            let (family, table) = (TableFamily::Inet, guard::TABLE_NAME.to_owned());
+            journey.dropped_by = Some(DroppingRule { family, table, chain: chain.into(), handle: Some(7) });
+            let rule = format!("{matches} counter name \"outside_source\" drop{comment} (handle 7)");
+            let culprit = Some(Culprit { chain: chain.into(), rule, is_certain: true, command: None });
+            let known = Circumstances { culprit, ..Circumstances::default() };
+            let End::Dropped(step) = end(&journey, known) else { panic!("{chain}") };
+            assert_eq!(step.cause, Some(expected), "{step:?}");
+            assert!(step.remedy.as_ref().is_some_and(|text| text.contains(remedy)), "{step:?}");
         }
     }
 }

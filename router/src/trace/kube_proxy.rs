@@ -10,6 +10,9 @@ use crate::datapath::kernel::balancer::{REFUSE, SOURCE_RANGES};
 use crate::service_proxy::chains;
 use crate::service_proxy::kube_proxy::TABLE;
 
+/// Part of each step about a Service that exists.
+pub(super) const NO_READY_ENDPOINT: &str = "no ready endpoint";
+
 /// The end of a step about a `Local` traffic policy.
 pub(super) const ON_THIS_NODE: &str = " on this node";
 
@@ -19,7 +22,7 @@ pub(super) fn explain(table: &str, chain: &str, rule: &str, address: IpAddr) -> 
     let step = |detail: String| Step::ok(Stage::Service, "", detail);
     let drops = rule.split(' ').any(|word| word.eq_ignore_ascii_case("drop"));
     let no_local_endpoints = || {
-        step(format!("the Service address {address} has a Local traffic policy and no ready endpoint{ON_THIS_NODE}"))
+        step(format!("the Service address {address} has a Local traffic policy and {NO_READY_ENDPOINT}{ON_THIS_NODE}"))
             .failed(
                 Cause::NoEndpoints,
                 "run one of the Service's pods on that node, or set its internalTrafficPolicy or externalTrafficPolicy \
@@ -61,7 +64,7 @@ pub(super) fn explain(table: &str, chain: &str, rule: &str, address: IpAddr) -> 
 
 /// Also describes Meshwork's own Services.
 pub(super) fn no_endpoints(address: IpAddr) -> Step {
-    let detail = format!("the Service address {address} has no ready endpoint for this port");
+    let detail = format!("the Service address {address} has {NO_READY_ENDPOINT} for this port");
     let remedy = "check the port and protocol, and that the Service's pods are ready: `meshctl services` or \
                   `kubectl get endpointslices`";
     Step::ok(Stage::Service, "", detail).failed(Cause::NoEndpoints, remedy)

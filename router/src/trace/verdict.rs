@@ -8,7 +8,7 @@ use meshwork_api::trace::{TraceCause as Cause, TraceStage as Stage, TraceStatus,
 
 use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
-use super::kube_proxy::ON_THIS_NODE;
+use super::kube_proxy::{NO_READY_ENDPOINT, ON_THIS_NODE};
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
 use crate::datapath::kernel::{TUN_NAME, is_ours};
 use crate::health::packet::Protocol;
@@ -78,7 +78,16 @@ impl Evidence {
         self.target.as_ref().map_or("", |target| &target.node.nickname)
     }
 
+    /// The new destination, if the target's node translated it, as it does for a node port.
+    fn translated_at_target(&self) -> Option<SocketAddr> {
+        let destination = self.at_target.as_ref()?.as_ref().ok()?.request.as_ref()?.last.destination;
+        (self.flow.show(destination) != self.flow.show(self.backend())).then_some(destination)
+    }
+
     fn target_label(&self) -> String {
+        if let Some(endpoint) = self.translated_at_target() {
+            return endpoint.ip().to_string();
+        }
         self.target.as_ref().map_or_else(|| self.backend().ip().to_string(), |target| target.label.clone())
     }
 
@@ -127,7 +136,10 @@ impl Evidence {
             steps.push(policy_step(Stage::EgressPolicy, node, request, &self.at_source));
         }
         passed(request, node, false).map_err(|mut step| {
-            if step.cause == Some(Cause::NoEndpoints) && self.service.is_some() {
+            if step.cause == Some(Cause::NoEndpoints)
+                && self.service.is_some()
+                && step.detail.contains(NO_READY_ENDPOINT)
+            {
                 let place = if step.detail.ends_with(ON_THIS_NODE) { ON_THIS_NODE } else { "" };
                 let protocol = flow.protocol.name().to_uppercase();
                 step.detail = format!("{service} has no ready endpoint{place} for {protocol} to {to}");
@@ -135,6 +147,9 @@ impl Evidence {
             step
         })?;
         let mut route = match &request.end {
+            End::Mesh(interface) if is_native(request) => {
+                format!("natively through {interface}, without encapsulation")
+            }
             End::Mesh(interface) => format!("into the mesh through {interface}"),
             End::Outside(interface) => format!("outside the mesh through {interface}"),
             _ => "the destination is on this node".to_owned(),
@@ -149,6 +164,10 @@ impl Evidence {
 
     fn deliver(&self, arrival: &Observation, node: &str, steps: &mut Vec<Step>) -> Result<(), Last> {
         let Some(request) = &arrival.request else { return Ok(()) };
+        if let Some(endpoint) = self.translated_at_target() {
+            let (from, to) = (self.flow.show(self.backend()), self.flow.show(endpoint));
+            steps.push(Step::ok(Stage::Service, node, format!("{from} is translated to {to}")));
+        }
         passed(request, node, false)?;
         let detail = match &request.end {
             End::Pod(link) => {
@@ -218,10 +237,14 @@ impl Evidence {
     fn path_step(&self, request: &Leg) -> Step {
         let (source, target) = (self.source_node(), self.target_node());
         let step = |detail| Step::ok(Stage::Path, source, detail);
-        let Some(path) = self.path.as_ref().filter(|_| matches!(request.end, End::Mesh(_))) else {
-            return step(format!("to {target}"));
-        };
-        let rtt = path.rtt_us.map(|rtt| format!(", RTT {:.1} ms", rtt as f64 / 1000.0)).unwrap_or_default();
+        let path = self.path.as_ref().filter(|_| matches!(request.end, End::Mesh(_)));
+        let rtt = path.and_then(|path| path.rtt_us).map(|rtt| format!(", RTT {:.1} ms", rtt as f64 / 1000.0));
+        let rtt = rtt.unwrap_or_default();
+        // The path is read after the probe and may have changed since, so the interface decides.
+        if is_native(request) {
+            return step(format!("to {target} by native routing, unencrypted{rtt}"));
+        }
+        let Some(path) = path else { return step(format!("to {target}")) };
         let over = transport(path);
         match path.kind {
             PathKind::Relay => {
@@ -234,7 +257,6 @@ impl Evidence {
             }
             // With native routing, the path depends on the packet's addresses.
             PathKind::Vxlan => step(match &request.end {
-                End::Mesh(name) if !is_ours(name) => format!("to {target} by native routing, unencrypted{rtt}"),
                 End::Mesh(name) if name == TUN_NAME => format!("to {target} through the tunnel, encrypted"),
                 _ => format!("to {target} over VXLAN, unencrypted{rtt}"),
             }),
@@ -267,7 +289,7 @@ impl Evidence {
         let step = Step::ok(Stage::Reply, node, format!("{sender} answered with {}", kind.name()));
         Ok(match kind {
             Kind::Reset | Kind::PortUnreachable if is_from_target && self.flow.protocol != Protocol::Icmp => {
-                let port = self.backend().port();
+                let port = self.translated_at_target().unwrap_or_else(|| self.backend()).port();
                 let remedy = format!(
                     "start a server on port {port} for this protocol and IP family, not only on loopback; a firewall in {sender} that rejects the port looks the same"
                 );
@@ -336,6 +358,11 @@ impl Evidence {
             }
         }
     }
+}
+
+/// Whether the packet left for another node's pod through an interface of the underlay.
+fn is_native(leg: &Leg) -> bool {
+    matches!(&leg.end, End::Mesh(interface) if !is_ours(interface))
 }
 
 const fn transport(path: &PathFacts) -> &'static str {

@@ -7,8 +7,8 @@ use super::{Firewall, Transit, iptables, run};
 use crate::datapath::kernel::iptables_save::SavedTable;
 use crate::health::packet::{Packet, Phase, Protocol};
 
-/// Rules with large anonymous sets are cut to this many characters.
-const MAX_RULE_CHARS: usize = 300;
+/// A rule with large anonymous sets is cut to this many characters at each end. Its counter, verdict and comment come last.
+const RULE_END_CHARS: usize = 150;
 
 /// The place in a firewall that dropped a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,11 +78,21 @@ impl Culprit {
         let rule = rule.unwrap_or_else(|| "the chain's default policy".to_owned());
         Self {
             chain: format!("chain {chain} of {table}"),
-            rule: rule.chars().take(MAX_RULE_CHARS).collect(),
+            rule: abridged(rule),
             is_certain: true,
             command: (is_plain(&table.name) && is_plain(chain)).then(|| accept(table, chain, packet)),
         }
     }
+}
+
+fn abridged(rule: String) -> String {
+    let length = rule.chars().count();
+    if length <= 2 * RULE_END_CHARS {
+        return rule;
+    }
+    let start: String = rule.chars().take(RULE_END_CHARS).collect();
+    let end: String = rule.chars().skip(length - RULE_END_CHARS).collect();
+    format!("{start} … {end}")
 }
 
 /// The position and text of a rule in the output of `nft -a list chain`.
@@ -152,5 +162,13 @@ mod tests {
         let command = |table, chain| Culprit::in_nftables(TableFamily::Inet, table, chain, None, syn(80)).command;
         assert!(command("host", "forward").is_some());
         assert_eq!((command("host", "a; flush ruleset"), command("$(id)", "forward")), (None, None));
+    }
+
+    #[test]
+    fn a_long_rule_keeps_its_verdict_and_comment() {
+        let rule = |sources| format!("ip saddr != {{ {} }} drop comment \"bgp\"", "192.0.2.1, ".repeat(sources));
+        assert_eq!(abridged(rule(2)), rule(2));
+        let long = abridged(rule(256));
+        assert!(long.starts_with("ip saddr") && long.ends_with("drop comment \"bgp\"") && long.len() < 310, "{long}");
     }
 }

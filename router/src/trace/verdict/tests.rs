@@ -195,3 +195,39 @@ fn an_unanswered_address_that_no_pod_has_is_reported_as_unknown() {
         assert_eq!(Evidence { at_source, target: None, at_target: None, ..healthy() }.last_step().cause, cause);
     }
 }
+
+fn detail(evidence: &Evidence, stage: Stage) -> Option<String> {
+    evidence.steps().into_iter().find(|step| step.stage == stage).map(|step| step.detail)
+}
+
+#[test]
+fn a_natively_routed_packet_does_not_enter_a_tunnel() {
+    assert_eq!(detail(&healthy(), Stage::Route).unwrap(), "into the mesh through meshwork0");
+    let native = Evidence { at_source: seen(End::Mesh("eth0".into()), leg(Kind::SynAck, pod())), ..healthy() };
+    assert_eq!(detail(&native, Stage::Route).unwrap(), "natively through eth0, without encapsulation");
+    assert_eq!(detail(&native, Stage::Path).unwrap(), "to h2 by native routing, unencrypted");
+}
+
+#[test]
+fn a_node_port_is_followed_to_its_endpoint() {
+    assert_eq!(detail(&healthy(), Stage::Service), None);
+    let mut at_target = seen(pod(), None);
+    at_target.request.as_mut().unwrap().last.destination = ([10, 40, 0, 9], 8080).into();
+    let refused = evidence(seen(End::Outside("eth0".into()), leg(Kind::Reset, pod())), Ok(at_target));
+    assert_eq!(detail(&refused, Stage::Service).unwrap(), "10.40.0.2:80 is translated to 10.40.0.9:8080");
+    assert_eq!(detail(&refused, Stage::Delivery).unwrap(), "handed to 10.40.0.9 on mw0");
+    assert!(refused.last_step().remedy.unwrap().contains("port 8080"));
+}
+
+#[test]
+fn a_service_that_the_source_node_lacks_is_not_said_to_lack_endpoints() {
+    use crate::datapath::kernel::PROXY_TABLE;
+    use crate::datapath::kernel::balancer::REFUSE;
+    use crate::service_proxy::chains::UNALLOCATED;
+    for (chain, text) in [(REFUSE, "Service shop/db has no ready endpoint"), (UNALLOCATED, "no Service has")] {
+        let step = crate::trace::kube_proxy::explain(PROXY_TABLE, chain, "", SERVER.0.into()).unwrap();
+        let at_source = seen(End::Dropped(step), None);
+        let last = Evidence { at_source, service: Some("shop/db".into()), at_target: None, ..healthy() }.last_step();
+        assert!(last.detail.starts_with(text), "{last:?}");
+    }
+}

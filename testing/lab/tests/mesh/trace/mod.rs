@@ -2,6 +2,7 @@
 
 mod clusters;
 mod nodes;
+mod outside;
 mod paths;
 
 use std::net::TcpListener;
