@@ -169,7 +169,7 @@ pub enum Verdict {
     Skipped,
     /// The packets did what they should.
     Passed,
-    /// The packets took a permitted VXLAN path. This is not a failure.
+    /// The packets took a permitted VXLAN or native path. This is not a failure.
     Unencrypted,
     /// The packets did not do what they should.
     Failed,
@@ -187,13 +187,16 @@ pub struct CheckResult {
     pub verdict: Verdict,
     /// What was observed, or why the check was skipped.
     pub detail: String,
+    /// Whether `unencrypted` packets were routed natively instead of over VXLAN. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub native: bool,
 }
 
 impl CheckResult {
     /// A result for one family, or for all.
     #[must_use]
     pub fn new(check: Check, family: Option<Family>, verdict: Verdict, detail: impl Into<String>) -> Self {
-        Self { check, family, verdict, detail: detail.into() }
+        Self { check, family, verdict, detail: detail.into(), native: false }
     }
 }
 

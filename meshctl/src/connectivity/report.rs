@@ -194,8 +194,7 @@ impl Report {
         let mut native = BTreeSet::<(&str, &str)>::new();
         for row in &self.results {
             let Some(to) = &row.to else { continue };
-            // Both unencrypted paths have the same verdict, so only the detail tells them apart.
-            if row.result.detail.ends_with("permit native routing") {
+            if row.result.native {
                 native.insert((&row.from, to));
             }
             let (worst, is_ping) = cells.entry((&row.from, to)).or_insert((Verdict::Skipped, false));
@@ -314,6 +313,19 @@ mod tests {
             "`meshctl trace SRC DST` from a pod on n3",
         ] {
             assert!(table.contains(expected), "{expected} in {table}");
+        }
+    }
+
+    #[test]
+    fn the_matrix_shows_a_native_path_and_takes_an_older_nodes_result_for_vxlan() {
+        let sample = Sample::random(&mesh(&[2]), 8, 1);
+        let setups = [NodeState::Tested; 2].map(|state| Setup::without_endpoints(state, String::new()));
+        for (key, cell) in [(r#","native":true"#, "native"), ("", "vxlan")] {
+            let json = format!(r#"{{"check":"encryption","family":"ipv4","verdict":"unencrypted","detail":""{key}}}"#);
+            let result: CheckResult = serde_json::from_str(&json).unwrap();
+            assert_eq!(serde_json::to_string(&result).unwrap(), json);
+            let matrix = Report::new(&sample, &setups, 2, [(0, vec![(Some(1), vec![result])])]).matrix();
+            assert!(matrix.contains(cell), "{matrix}");
         }
     }
 }

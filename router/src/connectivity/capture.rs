@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use meshwork_api::connectivity::Verdict;
+use meshwork_api::connectivity::{Check, CheckResult, Verdict};
 use meshwork_sys::netlink::Netlink;
 use meshwork_sys::packet::Tap;
 
@@ -48,28 +48,34 @@ impl Capture {
         }
     }
 
-    /// The verdict for a marked packet that was answered.
-    pub(super) fn verdict(&self, marker: &[u8], permitted: Permitted) -> (Verdict, String) {
+    /// The result, without a family, for a marked packet that was answered.
+    pub(super) fn result(&self, marker: &[u8], permitted: Permitted) -> CheckResult {
         judge(self.seen.get(marker).unwrap_or(&BTreeSet::new()), permitted)
     }
 }
 
 /// Seeing the marker on the tunnel device is the positive control for not seeing it elsewhere.
-fn judge(interfaces: &BTreeSet<String>, permitted: Permitted) -> (Verdict, String) {
+fn judge(interfaces: &BTreeSet<String>, permitted: Permitted) -> CheckResult {
+    let result = |verdict, detail: String| CheckResult::new(Check::Encryption, None, verdict, detail);
     let vxlan = interfaces.iter().find(|name| is_vxlan_link(name));
     match interfaces.iter().find(|name| !is_ours(name)).or(vxlan) {
         Some(name) if vxlan.is_some() && permitted.vxlan => {
-            (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit VXLAN"))
+            result(Verdict::Unencrypted, format!("readable on {name}, because both nodes permit VXLAN"))
         }
-        // The matrix of `meshctl` recognizes a native path by the end of this text.
         Some(name) if permitted.native && !is_ours(name) => {
-            (Verdict::Unencrypted, format!("readable on {name}, because both nodes permit native routing"))
+            let detail = format!("readable on {name}, because both nodes permit native routing");
+            CheckResult { native: true, ..result(Verdict::Unencrypted, detail) }
         }
-        Some(name) => (Verdict::Failed, format!("the payload is readable on {name}, outside a permitted VXLAN path")),
-        None if interfaces.contains(TUN_NAME) => {
-            (Verdict::Passed, format!("the payload entered {TUN_NAME} and was readable on no other host interface"))
+        Some(name) => {
+            result(Verdict::Failed, format!("the payload is readable on {name}, outside a permitted VXLAN path"))
         }
-        None => (Verdict::Skipped, "the capture missed the test packets; repeat the test under less load".to_owned()),
+        None if interfaces.contains(TUN_NAME) => result(
+            Verdict::Passed,
+            format!("the payload entered {TUN_NAME} and was readable on no other host interface"),
+        ),
+        None => {
+            result(Verdict::Skipped, "the capture missed the test packets; repeat the test under less load".to_owned())
+        }
     }
 }
 
@@ -89,7 +95,16 @@ mod tests {
             (&[VXLAN_NAME, TUN_NAME], false, Verdict::Failed),
         ] {
             let permitted = Permitted { vxlan: allows_vxlan, native: false };
-            assert_eq!(judge(&interfaces.iter().map(ToString::to_string).collect(), permitted).0, verdict);
+            assert_eq!(judge(&interfaces.iter().map(ToString::to_string).collect(), permitted).verdict, verdict);
+        }
+    }
+
+    #[test]
+    fn only_a_payload_that_bypassed_vxlan_is_native() {
+        for (interfaces, native) in [(&["eth0"][..], true), (&[VXLAN_NAME, "eth0"], false)] {
+            let permitted = Permitted { vxlan: true, native: true };
+            let result = judge(&interfaces.iter().map(ToString::to_string).collect(), permitted);
+            assert_eq!((result.verdict, result.native), (Verdict::Unencrypted, native));
         }
     }
 }

@@ -284,9 +284,9 @@ impl Client {
         let mut capture = Capture::start(markers.clone())?;
         self.run_and_listen(&mut exchanges, Some(&mut capture))?;
         let results = routes.iter().zip(&markers).zip(&exchanges).map(|((route, marker), exchange)| {
-            match (capture.verdict(marker, permitted), exchange.outcome()) {
-                ((verdict, _), Err(lost)) if verdict != Verdict::Failed => route.outcome(Check::Encryption, Err(lost)),
-                ((verdict, detail), _) => route.result(Check::Encryption, verdict, detail),
+            match (capture.result(marker, permitted), exchange.outcome()) {
+                (seen, Err(lost)) if seen.verdict != Verdict::Failed => route.outcome(Check::Encryption, Err(lost)),
+                (seen, _) => CheckResult { family: Some(Family::of(route.to)), ..seen },
             }
         });
         Ok(results.collect())
