@@ -222,6 +222,7 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
+    health::sidecars::start(node.clone(), config.socket.clone())?;
     let bgp = crate::bgp::start(bgp, &config, &node)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);

@@ -11,6 +11,7 @@ mod check_install;
 mod clocks;
 mod cloned;
 mod compatibility;
+mod diagnostics;
 mod docs;
 mod hosts;
 mod logging;
