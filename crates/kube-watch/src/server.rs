@@ -1,6 +1,7 @@
 //! Locates the API server and configures a client.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_timeout::TimeoutConnector;
@@ -28,6 +29,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The fault that was logged last. Several components of a process retry the same configuration.
+static LOGGED_FAULT: Mutex<Option<String>> = Mutex::new(None);
 
 /// A client, and the identity of its cluster.
 #[derive(Clone)]
@@ -95,11 +99,22 @@ impl Server {
             match self.open().await {
                 Ok(connection) => return connection,
                 Err(error) => {
-                    tracing::error!(%error, server = ?self, "cannot use the Kubernetes client configuration; retrying");
-                    report(format!("cannot use {self}: {error}; correct it (no restart is needed)"));
+                    let fault = self.fault(&error);
+                    log_once(&fault);
+                    report(fault);
                 }
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn fault(&self, error: &ServerError) -> String {
+        match error {
+            // kube's message repeats the path in debug format.
+            ServerError::File(KubeconfigError::ReadConfig(cause, _)) => format!(
+                "cannot read {self}: {cause}; create the file or make it readable (no restart is needed), or correct the path"
+            ),
+            _ => format!("cannot use {self}: {error}; correct it (no restart is needed)"),
         }
     }
 
@@ -118,6 +133,13 @@ impl Server {
         let mut identity = config.cluster_url.to_string().into_bytes();
         identity.extend(config.root_cert.iter().flatten().flatten());
         Ok(Connection { cluster: sha256(&identity), client: client(config)? })
+    }
+}
+
+fn log_once(fault: &str) {
+    let before = LOGGED_FAULT.lock().unwrap_or_else(PoisonError::into_inner).replace(fault.to_owned());
+    if before.as_deref() != Some(fault) {
+        tracing::error!("{fault}");
     }
 }
 

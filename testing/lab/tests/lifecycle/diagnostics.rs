@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use meshwork_api::model::StatusReport;
+use meshwork_api::model::{Status, StatusReport};
 use meshwork_api::vpc::VpcRoutes;
 use meshwork_lab::Lab;
 
@@ -32,4 +32,20 @@ fn a_report_whose_read_hangs_does_not_stall_the_daemon() {
     publish(2);
     drop(pipe);
     wait_until("the next report", || installed() == Some(2));
+}
+
+#[test]
+fn a_missing_kubeconfig_is_logged_once_with_a_remedy() {
+    let lab = Lab::build("nokubeconf").unwrap().hosts(1).without_daemons().unwrap();
+    let host = lab.host(1);
+    let missing = host.directory().join("missing");
+    host.start_with(&["--service-proxy", "--kubeconfig", missing.to_str().unwrap()]).unwrap();
+    let fault = format!("cannot read --kubeconfig {}: No such file or directory", missing.display());
+    wait_until("the fault from both components that use the file", || {
+        let reasons = host.get::<Status>("/v1/status").map(|status| status.reasons.concat()).unwrap_or_default();
+        ["cluster DNS", "service proxy"].iter().all(|component| reasons.contains(&format!("{component}: {fault}")))
+    });
+    let log = fs::read_to_string(host.log()).unwrap();
+    let errors = Vec::from_iter(log.lines().filter(|line| line.contains("ERROR") && line.contains("kubeconfig")));
+    assert!(matches!(errors[..], [line] if line.contains(&fault) && line.contains("create the file")), "{log}");
 }
