@@ -49,13 +49,17 @@ impl VpcRoutes {
         daemon_socket.with_file_name("mesh-aws.status")
     }
 
-    /// Reads the report, if there is one. An outdated report gains a problem.
+    /// Reads the report, if there is one. An outdated or invalid report gains a problem.
     #[must_use]
     pub fn read(daemon_socket: &Path) -> Option<Self> {
         let path = Self::path(daemon_socket);
         let file = File::open(&path).ok()?;
         let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
-        let mut report: Self = serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()?;
+        let mut report = serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).unwrap_or_else(|error| {
+            let problem =
+                format!("cannot read {}: {error}; delete it, and a running mesh-aws writes it again", path.display());
+            Self { problems: vec![problem], ..Self::default() }
+        });
         if age > MAX_REPORT_AGE {
             report.problems.push(format!(
                 "VPC routes are not updated because the process has stopped; start it, or delete {} if it is no longer used",
@@ -63,5 +67,25 @@ impl VpcRoutes {
             ));
         }
         Some(report)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_report_is_a_problem_and_a_missing_one_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("meshd.sock");
+        assert_eq!(VpcRoutes::read(&socket), None);
+        let read = |text: &str| {
+            std::fs::write(VpcRoutes::path(&socket), text).unwrap();
+            VpcRoutes::read(&socket).unwrap()
+        };
+        assert_eq!(read("{\"installed\": 3, \"future\": 1}\r\n"), VpcRoutes { installed: 3, ..VpcRoutes::default() });
+        for text in ["", "{\"installed\": 3"] {
+            assert!(read(text).problems.concat().contains("delete it"), "{text}");
+        }
     }
 }

@@ -50,6 +50,10 @@ fn scalar(key: &str, given: &Value) -> Result<OsString, String> {
         Value::String(text) => Ok(value::trim(text).into()),
         Value::Integer(number) => Ok(number.to_string().into()),
         Value::Boolean(switch) => Ok(switch.to_string().into()),
+        // Converting it would turn the AS number 1.10 into 1.1.
+        Value::Float(_) => {
+            Err(format!("{key}: expected a string, integer or boolean, found float; put the value in quotes"))
+        }
         other => Err(format!("{key}: expected a string, integer or boolean, found {}", other.type_str())),
     }
 }

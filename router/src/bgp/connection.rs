@@ -37,6 +37,11 @@ pub(super) enum ConnectionError {
     #[error("the password in {0} must be one line of 1 to {MAX_MD5_KEY_BYTES} bytes; correct the file")]
     Password(PathBuf),
     #[error(
+        "the password in {0} begins or ends with a space, or has a control character; remove it, also on the router if it is \
+         part of the password there"
+    )]
+    InvisibleCharacter(PathBuf),
+    #[error(
         "this kernel cannot sign TCP segments with MD5; use one with CONFIG_TCP_MD5SIG and without FIPS mode, or remove the password \
          on both sides"
     )]
@@ -174,9 +179,12 @@ fn password(path: &Path) -> Result<Zeroizing<String>, ConnectionError> {
     let text =
         meshwork_settings::read_file(path).map_err(|error| ConnectionError::PasswordFile(path.to_owned(), error));
     let text = Zeroizing::new(text?);
-    let line = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
-    if !(1..=MAX_MD5_KEY_BYTES).contains(&line.len()) || line.contains('\n') {
-        return Err(ConnectionError::Password(path.to_owned()));
+    let mut lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']).filter(|line| !line.trim().is_empty());
+    let line = lines.next().filter(|line| line.len() <= MAX_MD5_KEY_BYTES && lines.next().is_none());
+    let line = line.ok_or_else(|| ConnectionError::Password(path.to_owned()))?;
+    // Keeping or dropping such a character would be a guess, and a wrong password only shows as silence.
+    if line != line.trim() || line.contains(char::is_control) {
+        return Err(ConnectionError::InvisibleCharacter(path.to_owned()));
     }
     Ok(Zeroizing::new(line.to_owned()))
 }
@@ -199,7 +207,12 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             password(file.path()).map(|password| password.to_string()).map_err(|error| error.to_string())
         };
-        assert_eq!(read("\u{feff}two words \r\n").unwrap(), "two words ");
+        for text in ["two words", "\u{feff}two words\r\n", "two words\r", "\ntwo words\n   \n\n"] {
+            assert_eq!(read(text).unwrap(), "two words");
+        }
+        for text in ["hunter2 \r\n", " hunter2", "hunter2\u{a0}", "h\0u\0"] {
+            assert!(read(text).unwrap_err().contains("begins or ends with a space"), "{text:?}");
+        }
         for text in ["\n", "hunter2\nhunter2", &"hunter2".repeat(12)] {
             assert!(!read(text).unwrap_err().contains("hunter2"));
         }

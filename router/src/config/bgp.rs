@@ -233,6 +233,7 @@ mod tests {
         assert!(resolve(&format!("{PEER}{public}bgp-no-pods = true"), Some(Server::Own)).is_ok());
         for (more, text) in [
             ("bgp-as = 1".to_owned(), "--bgp-allow-unencrypted"),
+            ("bgp-as = 1.10".to_owned(), "in quotes"),
             (public.to_owned(), "--bgp-allow-unencrypted"),
             ("bgp-allow-unencrypted = '::/0'".to_owned(), "--bgp-as"),
             (format!("{VALID}bgp-no-pods = true"), "nothing is left"),
