@@ -204,6 +204,7 @@ mod tests {
         }
         assert_eq!([node_of("x/a/shop/db"), node_of("10.9.0.2"), node_of("")], [None, None, None]);
         assert!(directory.endpoint("web").is_err());
+        assert_eq!([1, 2].map(|index| directory.is_in_own_cluster(&directory.nodes[index].node)), [true, false]);
         let service = DnsName { name: "api.shop".into(), is_service: true };
         assert_eq!(directory.destination("shop/api", false), Ok(Destination::Name(service)));
     }
