@@ -132,6 +132,11 @@ impl Directory {
         })
     }
 
+    pub(super) fn is_in_own_cluster(&self, node: &PeerName) -> bool {
+        let cluster = self.nodes.iter().find(|known| known.node.id == node.id).map(|known| &known.cluster);
+        cluster == self.nodes.first().map(|own| &own.cluster)
+    }
+
     /// `NAMESPACE/NAME` of the exported Service with this address.
     pub(super) fn service(&self, address: IpAddr) -> Option<String> {
         let service = self.services.iter().find(|service| service.addresses.contains(&address))?;
@@ -199,6 +204,7 @@ mod tests {
         }
         assert_eq!([node_of("x/a/shop/db"), node_of("10.9.0.2"), node_of("")], [None, None, None]);
         assert!(directory.endpoint("web").is_err());
+        assert_eq!([1, 2].map(|index| directory.is_in_own_cluster(&directory.nodes[index].node)), [true, false]);
         let service = DnsName { name: "api.shop".into(), is_service: true };
         assert_eq!(directory.destination("shop/api", false), Ok(Destination::Name(service)));
     }
