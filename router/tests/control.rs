@@ -205,7 +205,8 @@ async fn a_restarted_node_resets_its_stale_links_at_once() {
 #[tokio::test]
 async fn the_newer_duplicate_identity_must_exit() {
     let begun = Run::begin(Incarnation(1));
-    let earlier = Run { started: begun.started - Duration::from_secs(1), number: begun.number ^ 1, ..begun };
+    // The two ages are read at different times, so the difference must exceed any stall.
+    let earlier = Run { started: begun.started - Duration::from_secs(60), number: begun.number ^ 1, ..begun };
     for later_dials in [true, false] {
         let mut one = Side::run(Host::new(), 1, 1, earlier);
         let mut other = Side::run(Host::new(), 1, 1, begun);

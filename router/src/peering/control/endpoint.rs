@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::dialer::TargetKey;
 use super::duplicate::Run;
 use super::exchange::{Exchange, ExchangeDialer, ExchangeEvent};
-use super::link::{self, ADMISSION_TIMEOUT, Direction, LinkError, LinkEvent, LinkId, Local};
+use super::link::{self, ADMISSION_TIMEOUT, Direction, Initiator, LinkError, LinkEvent, LinkId, Local};
 use super::rejections::{RejectedConnection, RejectionLog};
 use super::runtime::QuicRuntime;
 use super::socket::{ControlQueue, SharedSocket};
@@ -92,19 +92,7 @@ impl ControlEndpoint {
         let timers = Timers::start()?;
         let runtime = Arc::new(QuicRuntime(timers.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(configs.endpoint, Some(configs.server), socket, runtime)?;
-        let secrets = arc_swap::ArcSwap::from_pointee(secrets);
-        let local =
-            Local { key: identity.public_key(), run, secrets, revoked: Default::default(), limiters: Mutex::default() };
-        let shared = Arc::new(Shared {
-            local,
-            events,
-            next_link: AtomicU64::new(1),
-            in_admission: AtomicUsize::new(0),
-            is_overloaded: AtomicBool::new(false),
-            refused: RejectionCounters::default(),
-            callers: Mutex::default(),
-            exchanges: OnceLock::new(),
-        });
+        let shared = Arc::new(Shared::new(identity, run, secrets, events));
         meshwork_supervisor::spawn("QUIC listener", accept(endpoint.clone(), Arc::clone(&shared)));
         Ok(Self { endpoint, client: configs.client, exchange_client: configs.exchange, shared, timers })
     }
@@ -221,6 +209,22 @@ pub enum EndpointError {
 }
 
 impl Shared {
+    fn new(identity: &Identity, run: Run, secrets: Secrets, events: mpsc::Sender<LinkEvent>) -> Self {
+        let secrets = arc_swap::ArcSwap::from_pointee(secrets);
+        let local =
+            Local { key: identity.public_key(), run, secrets, revoked: Default::default(), limiters: Mutex::default() };
+        Self {
+            local,
+            events,
+            next_link: AtomicU64::new(1),
+            in_admission: AtomicUsize::new(0),
+            is_overloaded: AtomicBool::new(false),
+            refused: RejectionCounters::default(),
+            callers: Mutex::default(),
+            exchanges: OnceLock::new(),
+        }
+    }
+
     fn next_link(&self) -> LinkId {
         LinkId(self.next_link.fetch_add(1, Ordering::Relaxed))
     }
@@ -342,7 +346,12 @@ async fn admit(incoming: Incoming, shared: Arc<Shared>) {
     shared.in_admission.fetch_sub(1, Ordering::Relaxed);
     let admission = match proof {
         Ok(None) => return,
-        Ok(Some(authenticated)) => link::accept_or_redirect(authenticated, &shared.local, &shared.events).await,
+        Ok(Some(Initiator::Member(member))) => link::accept_or_redirect(*member, &shared.local, &shared.events).await,
+        Ok(Some(Initiator::SameIdentity(connection, verdict))) => {
+            // The initiator closes after reading our greeting. The verdict holds even if that is late or lost.
+            let _ = timeout(ADMISSION_TIMEOUT, connection.closed()).await;
+            Err(verdict)
+        }
         Err(error) => Err(error),
     };
     match admission {
@@ -364,5 +373,34 @@ async fn admit(incoming: Incoming, shared: Arc<Shared>) {
             // Sending fails only during shutdown.
             let _ = shared.events.send(event).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meshwork_identity::Secret;
+    use meshwork_wire::{Incarnation, frame};
+
+    use super::super::framing::write_frame;
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newer_duplicate_learns_of_the_older_one_that_never_closes() {
+        let (identity, loopback) = (Identity::from_seed([1; 32]), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let newer = Run::begin(Incarnation(1));
+        let older = Run { started: newer.started - Duration::from_secs(60), number: newer.number ^ 1, ..newer };
+        let configs = quic_configs(&identity, &[1; 32]).unwrap();
+        let (server, client) =
+            (Endpoint::server(configs.server, loopback).unwrap(), Endpoint::client(loopback).unwrap());
+        let connecting = client.connect_with(configs.client, server.local_addr().unwrap(), SERVER_NAME).unwrap();
+        let (sender, mut events) = mpsc::channel(1);
+        let secrets = Secrets::new(vec![Secret::generate([1; 32])]).unwrap();
+        tokio::spawn(accept(server, Arc::new(Shared::new(&identity, newer, secrets, sender))));
+
+        let connection = connecting.await.unwrap();
+        let (mut send, _receive) = connection.open_bi().await.unwrap();
+        write_frame(&mut send, &frame::encode(&older.greeting(ConnectionRequest::default()))).await.unwrap();
+        let event = timeout(Duration::from_secs(20), events.recv()).await;
+        assert!(matches!(event, Ok(Some(LinkEvent::IdentityInUse(_)))), "{event:?}");
     }
 }

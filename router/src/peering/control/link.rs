@@ -247,6 +247,13 @@ pub(super) struct Admission {
     pub(super) tag: Tag,
 }
 
+/// What the authentication of an inbound connection has shown.
+pub(super) enum Initiator {
+    Member(Box<Authenticated>),
+    /// The initiator holds this node's key. The connection is still open, because closing could discard our greeting.
+    SameIdentity(Connection, LinkError),
+}
+
 /// An inbound connection that has proved the secret.
 pub(super) struct Authenticated {
     connection: Connection,
@@ -365,17 +372,20 @@ fn redirect_error(connection: &Connection, channel: &Channel) -> Option<LinkErro
 }
 
 /// Authenticates an inbound connection.
-pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) -> Result<Authenticated, LinkError> {
+pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) -> Result<Initiator, LinkError> {
     let (channel, secrets) = channel(&connection, local)?;
-    let exchange = async {
-        let (mut send, mut receive) = connection.accept_bi().await?;
-        if channel.theirs == local.key {
+    if channel.theirs == local.key {
+        let comparison = async {
+            let (mut send, mut receive) = connection.accept_bi().await?;
             let (ours, theirs) = (local.run.greeting(ConnectionRequest::default()), read_greeting(&mut receive).await?);
             write_frame(&mut send, &frame::encode(&ours)).await?;
-            // Closing now could discard the greeting. The initiator closes after reading it.
-            connection.closed().await;
-            return Err(duplicate::classify(&ours, &theirs, &connection));
-        }
+            Ok(duplicate::classify(&ours, &theirs, &connection))
+        };
+        let verdict = with_timeout(ADMISSION_TIMEOUT, &connection, comparison).await?;
+        return Ok(Initiator::SameIdentity(connection, verdict));
+    }
+    let exchange = async {
+        let (mut send, mut receive) = connection.accept_bi().await?;
         if local.revoked.load().contains(&channel.theirs.peer_id()) {
             return Err(Refused::WrongSecret.into());
         }
@@ -386,7 +396,7 @@ pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) 
         Ok::<_, LinkError>((send, receive, admitted))
     };
     let (send, receive, admitted) = with_timeout(ADMISSION_TIMEOUT, &connection, exchange).await?;
-    Ok(Authenticated { connection, channel, send, receive, admitted })
+    Ok(Initiator::Member(Box::new(Authenticated { connection, channel, send, receive, admitted })))
 }
 
 /// Accepts or redirects an authenticated connection, as the event loop decides.
