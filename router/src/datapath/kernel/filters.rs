@@ -111,9 +111,7 @@ impl Filters {
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
         }
-        if self.perimeter.has_service_proxy {
-            proxy_source::append(&mut script, overlay);
-        }
+        proxy_source::append(&mut script, overlay, self.perimeter.has_service_proxy);
         let has_dnat = routing.nodes().is_some() || routing.subnets().is_some();
         native::firewall::append(&mut script, overlay, routing.native(), has_dnat);
         let outdated = script != self.installed;

@@ -29,6 +29,7 @@ const BALANCER: [&str; 2] = ["203.0.113.5", "2001:db8:1::5"];
 const HELD_PORT: u16 = 81;
 
 const PROXY: &[&str] = &["--service-proxy"];
+const VXLAN: &[&str] = &["--encryption", "off"];
 
 #[test]
 fn the_proxy_replaces_kube_proxy_and_works_with_bgp_and_every_datapath() {
@@ -189,6 +190,12 @@ fn start_kube_proxy(cluster: &Cluster<'_>) -> Running {
     running
 }
 
+fn remove_kube_proxy(host: &Host, running: Running) {
+    drop(running);
+    host.exec([tools::bin("kubernetes").join("kube-proxy").to_str().unwrap(), "--cleanup"]).unwrap();
+    assert!(!sh(host.namespace(), "nft list tables").contains("kube-proxy"));
+}
+
 /// Follows the guide. Returns a connection that each of the proxies has translated.
 fn switch_from_kube_proxy(cluster: &Cluster<'_>) -> [[TcpStream; 2]; 2] {
     let [h1, _] = cluster.hosts();
@@ -201,9 +208,7 @@ fn switch_from_kube_proxy(cluster: &Cluster<'_>) -> [[TcpStream; 2]; 2] {
     wait_for_text(&["kube-proxy is running", "cannot answer health checks on TCP port 10256"], || reasons(h1));
     cluster.expect_service();
 
-    drop(running);
-    h1.exec([tools::bin("kubernetes").join("kube-proxy").to_str().unwrap(), "--cleanup"]).unwrap();
-    assert!(!sh(h1.namespace(), "nft list tables").contains("kube-proxy"));
+    remove_kube_proxy(h1, running);
     cluster.expect_service();
     expect_status(&cluster.racks.outside, health, "/healthz", "200");
     wait_for("the proxy's faults", "", || reasons(h1).lines().filter(|line| line.contains("service proxy")).collect());
@@ -268,8 +273,9 @@ fn datapaths(cluster: &Cluster<'_>) {
     let ([h1, h2], client) = (cluster.hosts(), cluster.client.namespace());
     // Masquerading on a device without an address would choose this one, which h2 does not accept.
     sh(h1.namespace(), "ip address add 198.51.100.77/32 dev lo");
+    kube_proxy_over_vxlan(cluster);
     let paths: [(&[&str], &str); 3] =
-        [(&["--encryption", "off"], "meshwork-vx"), (native::FLAGS, "eth0"), (&["--node-encryption"], "meshwork0")];
+        [(VXLAN, "meshwork-vx"), (native::FLAGS, "eth0"), (&["--node-encryption"], "meshwork0")];
     for (more, interface) in paths {
         for host in [h1, h2] {
             host.take_over_with(&words(&cluster.flags(host, &[PROXY, more].concat()))).unwrap();
@@ -296,6 +302,17 @@ fn datapaths(cluster: &Cluster<'_>) {
         expect(h2.namespace(), on_h1, "c");
         expect(client, on_h2, "c");
     }
+}
+
+fn kube_proxy_over_vxlan(cluster: &Cluster<'_>) {
+    let [h1, h2] = cluster.hosts();
+    h1.take_over_with(&words(&cluster.flags(h1, VXLAN))).unwrap();
+    h2.take_over_with(&words(&cluster.flags(h2, &[PROXY, VXLAN].concat()))).unwrap();
+    let running = start_kube_proxy(cluster);
+    native::wait_for((h1, &cluster.client), (h2, &cluster.backend), "meshwork-vx").unwrap();
+    cluster.expect_service();
+    assert!(at(addresses(h1), NODE_PORT).iter().all(|to| is_overlay(ask(&cluster.racks.outside, *to).1)));
+    remove_kube_proxy(h1, running);
 }
 
 /// The changes of the routes in the kernel of h1's router.
