@@ -68,6 +68,12 @@ impl VpcRoutes {
         }
         Some(report)
     }
+
+    /// The report's problems as status reasons.
+    pub fn reasons(daemon_socket: &Path) -> impl Iterator<Item = String> {
+        let problems = Self::read(daemon_socket).into_iter().flat_map(|report| report.problems);
+        problems.map(|problem| format!("mesh-aws: {problem}"))
+    }
 }
 
 #[cfg(test)]

@@ -223,7 +223,6 @@ async fn run(
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
-    health::sidecars::start(node.clone(), config.socket.clone())?;
     let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
     let bgp = crate::bgp::start(bgp, &config, &node, service_proxy.clone(), found_datapath)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);

@@ -9,7 +9,6 @@
 //! - [`firewall`], [`report`]: which chain drops a failed probe, and the message for the operator
 //! - [`egress`]: whether the host firewall lets pods reach the outside and natively routed peers
 //! - [`controller`]: whether `mesh-npc` is running
-//! - [`sidecars`]: what `mesh-cluster` and `mesh-aws` report
 
 pub(crate) mod controller;
 mod egress;
@@ -18,6 +17,5 @@ pub(crate) mod packet;
 pub(crate) mod prober;
 mod report;
 mod round;
-pub(crate) mod sidecars;
 
 use crate::datapath::ProbeTargets;

@@ -175,7 +175,7 @@ impl NodeHandle {
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
         fn datapath_workers() -> usize = node.io.tunnel.workers();
-        fn vpc_routes() -> Option<VpcRoutes> = node.health.sidecars.vpc_routes.clone();
+        fn vpc_routes() -> Option<VpcRoutes> = VpcRoutes::read(&node.mesh.config().socket);
         fn health() -> ProbeReport = node.health.report();
         fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
         fn probe_targets() -> ProbeTargets = node.probe_targets();

@@ -12,6 +12,7 @@ use meshwork_api::event::{Event, EventKind, PodChange};
 use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerName, PeerState};
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
+use meshwork_api::vpc::VpcRoutes;
 use meshwork_dns::MetricsSnapshot;
 use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
@@ -93,7 +94,11 @@ impl Node {
 
     /// A Kubernetes watch has not worked since its process started. This fails only the readiness probe: pods can still start.
     pub(super) fn blocks_rollout(&self) -> bool {
-        self.io.dns.iter().any(|dns| dns.blocks_rollout()) || self.health.sidecars.cluster.blocks_rollout
+        self.io.dns.iter().any(|dns| dns.blocks_rollout()) || self.sidecar_health().blocks_rollout
+    }
+
+    fn sidecar_health(&self) -> meshwork_kubernetes::Health {
+        meshwork_kubernetes::Health::of_sidecar(&self.mesh.config().socket)
     }
 
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.
@@ -106,7 +111,8 @@ impl Node {
         reasons.extend(datapath::fault(kernel, !self.own.addresses().is_empty()));
         reasons.extend(self.host.overlaps());
         reasons.extend(self.io.dns.iter().flat_map(|dns| dns.status().faults));
-        reasons.extend(self.health.sidecars.faults(Instant::now()));
+        reasons.extend(self.sidecar_health().faults.iter().map(|fault| format!("mesh-cluster: {fault}")));
+        reasons.extend(VpcRoutes::reasons(&self.mesh.config().socket));
         reasons.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
         let unknown = self.mesh.config().meaningless.iter();
         reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));

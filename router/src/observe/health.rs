@@ -1,22 +1,17 @@
 //! Holds the latest health measurements and records changes of readiness and health.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
 use meshwork_api::model::Bgp;
 use meshwork_api::service_proxy::ProxySummary;
-use meshwork_api::vpc::VpcRoutes;
 
 use super::log::{EventLog, truncated};
 
 /// Maximum reasons in one event; `meshctl status` shows all.
 const MAX_REASONS: usize = 8;
-
-/// A read of the sidecars' reports that takes longer is a fault.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The start of the reason that reports a blocked mesh port.
 pub(crate) const BLOCKED_PORT: &str = "the host firewall blocks mesh traffic on UDP port";
@@ -33,29 +28,6 @@ pub(crate) enum Measurement {
     ControllerFault(Option<String>),
     Bgp(Arc<Bgp>),
     ServiceProxy(ProxyHealth),
-    Sidecars(Box<Sidecars>),
-}
-
-/// The latest reports of `mesh-cluster` and `mesh-aws`.
-#[derive(Default)]
-pub(crate) struct Sidecars {
-    pub(crate) cluster: meshwork_kubernetes::Health,
-    pub(crate) vpc_routes: Option<VpcRoutes>,
-    /// `None` while there are no reports.
-    pub(crate) read_at: Option<Instant>,
-}
-
-impl Sidecars {
-    pub(crate) fn faults(&self, now: Instant) -> Vec<String> {
-        if self.read_at.is_some_and(|read_at| now.duration_since(read_at) > READ_TIMEOUT) {
-            let fault = "cannot read the reports of mesh-cluster and mesh-aws: the read does not return; check the file \
-                         system that holds --socket";
-            return vec![fault.to_owned()];
-        }
-        let cluster = self.cluster.faults.iter().map(|fault| format!("mesh-cluster: {fault}"));
-        let problems = self.vpc_routes.iter().flat_map(|report| &report.problems);
-        cluster.chain(problems.map(|problem| format!("mesh-aws: {problem}"))).collect()
-    }
 }
 
 /// The state of the service proxy. The default stands for one that is off.
@@ -74,7 +46,6 @@ pub(crate) struct Health {
     egress_fault: Option<String>,
     controller_fault: Option<String>,
     pub(crate) service_proxy: ProxyHealth,
-    pub(crate) sidecars: Sidecars,
     bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
@@ -90,7 +61,6 @@ impl Health {
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
             Measurement::ServiceProxy(health) => self.service_proxy = health,
-            Measurement::Sidecars(reports) => self.sidecars = *reports,
             Measurement::Bgp(report) => self.bgp = report,
         }
     }
@@ -139,6 +109,8 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
     use crate::testing::kinds;
 
@@ -158,15 +130,5 @@ mod tests {
         }
         health.record_status(&events, "h1", true, &[]);
         assert_eq!(kinds(&events), ["ready", "unhealthy", "unhealthy", "healthy"]);
-    }
-
-    #[test]
-    fn a_report_that_is_no_longer_read_is_a_fault() {
-        let (now, mut report) = (Instant::now(), VpcRoutes::default());
-        report.problems.push("denied".to_owned());
-        let sidecars = Sidecars { vpc_routes: Some(report), read_at: Some(now), ..Sidecars::default() };
-        assert_eq!(sidecars.faults(now + READ_TIMEOUT), ["mesh-aws: denied"]);
-        assert!(sidecars.faults(now + 2 * READ_TIMEOUT).concat().contains("file system"));
-        assert!(Sidecars::default().faults(now + 2 * READ_TIMEOUT).is_empty());
     }
 }
