@@ -3,7 +3,7 @@
 //! There is no outside address that every node may probe, so this step evaluates the host's forward chains instead. It
 //! reports only a chain that drops IPv4 HTTPS through the default route whatever the addresses are.
 //!
-//! Native routing probes leave through the output chains, so the forward chains are evaluated for that traffic too.
+//! Native routing probes neither come from nor go to a pod link, so the forward chains are evaluated for that traffic too.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -84,16 +84,17 @@ impl Egress {
 fn native_fault(firewall: &Firewall, flow: NativeFlow) -> Option<String> {
     let links = Netlink::connect().ok()?.links().ok()?;
     let name = links.into_iter().find(|link| link.index == flow.interface)?.name;
-    let (source, destination) =
-        (SocketAddr::new(flow.source, CLIENT_PORTS.start), SocketAddr::new(flow.destination, HTTPS));
-    let packet = Packet { protocol: Protocol::Tcp, phase: Phase::Request, source, destination };
-    let transit = Transit { hook: Hook::Forward, from: Interface::Pod, to: Interface::named(&name)?, packet };
-    let chain = firewall.dropping_chain(&transit)?;
-    Some(format!(
-        "pods cannot reach natively routed peers: packets from {} to {} through {name} are dropped by {chain}; \
-         accept traffic between the pod ranges at the top of that chain, or turn off --native-routing",
-        flow.source, flow.destination
-    ))
+    let (local, remote) = ((Interface::Pod, flow.source), (Interface::named(&name)?, flow.destination));
+    let directions = [(local, remote, "reach"), (remote, local, "be reached from")];
+    directions.into_iter().find_map(|((from, client), (to, server), verb)| {
+        let (source, destination) = (SocketAddr::new(client, CLIENT_PORTS.start), SocketAddr::new(server, HTTPS));
+        let packet = Packet { protocol: Protocol::Tcp, phase: Phase::Request, source, destination };
+        let chain = firewall.dropping_chain(&Transit { hook: Hook::Forward, from, to, packet })?;
+        Some(format!(
+            "pods cannot {verb} natively routed peers: packets from {client} to {server} through {name} are dropped by \
+             {chain}; accept traffic between the pod ranges at the top of that chain, or turn off --native-routing"
+        ))
+    })
 }
 
 /// The interface of the main table's best IPv4 default route, which the kernel lists first.

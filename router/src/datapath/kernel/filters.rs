@@ -34,16 +34,13 @@ pub(super) struct Filters {
 
 impl Filters {
     pub(super) fn start(perimeter: Perimeter, manage_host_firewall: bool, netlink: &Netlink) -> Result<Self> {
-        // Like isolation, the list of permitted outside machines must hold during a flush.
-        let mut interlock = PolicyInterlock::default();
-        interlock.set_isolating(perimeter.announced.is_some());
         Ok(Self {
             installed: String::new(),
             transactions: Transactions::default(),
             perimeter,
             isolation: Isolation::default(),
             installed_pools: isolation::installed()?,
-            interlock,
+            interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
             tcp_listener: None,
             drops: PerimeterDrops::default(),
@@ -68,7 +65,6 @@ impl Filters {
     }
 
     pub(super) fn set_isolation(&mut self, isolation: Isolation) {
-        self.interlock.set_isolating(!isolation.pools.is_empty() || self.perimeter.announced.is_some());
         self.isolation = isolation;
     }
 
@@ -124,6 +120,9 @@ impl Filters {
         // After the guard, which filters what the host firewall is about to let through.
         let is_native = routing.native().is_some_and(|it| it.log_group.is_some());
         self.host_firewall.update(overlay, self.tcp_listener, is_native, self.perimeter.has_service_proxy);
+        // Where the underlay routes pod addresses, the source checks must hold during a flush, like isolation.
+        let is_routed = self.perimeter.announced.is_some() || routing.native().is_some();
+        self.interlock.set_isolating(is_routed || !self.isolation.pools.is_empty());
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
         Ok(outdated)
     }

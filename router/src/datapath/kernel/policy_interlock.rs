@@ -22,7 +22,7 @@ const PRIORITY: i32 = 1001;
 #[derive(Default)]
 pub(super) struct PolicyInterlock {
     wanted: bool,
-    /// Whether isolated pods run here. Their rules are in `inet meshwork`, so they need no policy table.
+    /// Whether pods depend on rules in `inet meshwork`, such as those of isolated pools. These need no policy table.
     is_isolating: bool,
     /// The values of both that the kernel reflects, if they are known.
     installed: Option<(bool, bool)>,

@@ -56,6 +56,14 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     }
     assert!(received().contains("packets 2 "), "{}", received());
     sh(fabric, "ip link set switch address 02:00:00:00:00:99");
+
+    // The paused daemon cannot repair its rules, so only the interlock stops these packets.
+    h1.pause().unwrap();
+    sh(h1.namespace(), "nft flush ruleset; ip neighbour flush to 192.0.2.99; ip neighbour flush to 2001:db8::99");
+    (0..2).for_each(|family| send(of_strict[family], on_link[family]));
+    assert!(received().contains("packets 2 "), "{}", received());
+    h1.resume().unwrap();
+    wait_until("the guard", || sh(h1.namespace(), "nft list chains").contains("native_inbound"));
     pair.wait_for(SHARED);
 
     let assert_no_leak = || {

@@ -143,31 +143,38 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
 }
 
 #[test]
-fn a_forward_rule_that_drops_native_traffic_on_the_sender_makes_it_unhealthy() {
+fn a_forward_rule_that_drops_native_traffic_but_no_probes_makes_the_node_unhealthy() {
     let pair = Pair::routed(builder("nativefwd", 2));
-    let [(h1, client), (_, server)] = pair.ends();
-    let to = server.ipv4().unwrap();
+    let [(h1, local), (_, remote)] = pair.ends();
     wait_until_healthy(h1);
-    wait_until("a reply", || answers(client.namespace(), to));
+    for (rule, client, server, fault) in [
+        ("oifname eth0 ip daddr 10.0.0.0/8 drop", local, remote, "cannot reach natively"),
+        ("iifname eth0 oifname \"mw*\" ct state new drop", remote, local, "cannot be reached from natively"),
+    ] {
+        let to = server.ipv4().unwrap();
+        wait_until("a reply", || answers(client.namespace(), to));
+        let chain = "add table inet host; add chain inet host private { type filter hook forward priority 0; }";
+        h1.exec(["nft", &format!("{chain}; flush chain inet host private; add rule inet host private {rule}")])
+            .unwrap();
+        wait_until("a reason that names the chain and the remedy", || {
+            let status = h1.get::<StatusReport>("/v1/status").unwrap().status;
+            let expected = [fault, "chain private of nftables table inet host", "turn off --native-routing"];
+            !status.healthy && status.reasons.iter().any(|reason| expected.iter().all(|words| reason.contains(words)))
+        });
+        // The rule does not match VXLAN, which the traffic takes after missed probes.
+        wait_until("a dropped ping", || !answers(client.namespace(), to));
 
-    sh(
-        h1.namespace(),
-        "nft 'add table inet host; add chain inet host private { type filter hook forward priority 0; }; \
-         add rule inet host private oifname eth0 ip daddr 10.0.0.0/8 drop'",
-    );
-    wait_until("a reason that names the chain and the remedy", || {
-        let status = h1.get::<StatusReport>("/v1/status").unwrap().status;
-        let expected = ["chain private of nftables table inet host", "turn off --native-routing"];
-        !status.healthy && status.reasons.iter().any(|reason| expected.iter().all(|words| reason.contains(words)))
-    });
-    // The rule does not match VXLAN, which the traffic takes after missed probes.
-    wait_until("a dropped ping", || !answers(client.namespace(), to));
-
-    // The drop rule stays, behind the suggested exception.
-    sh(h1.namespace(), "nft insert rule inet host private ip saddr 10.32.0.0/12 ip daddr 10.32.0.0/12 accept");
-    wait_until_healthy(h1);
-    pair.wait_for(NATIVE);
-    pair.expect(Seen::Native);
+        // The drop rule stays, behind the suggested exception.
+        for (ip, pods) in [("ip", "10.32.0.0/12"), ("ip6", "fd4d:6573:6877::/48")] {
+            sh(
+                h1.namespace(),
+                &format!("nft insert rule inet host private {ip} saddr {pods} {ip} daddr {pods} accept"),
+            );
+        }
+        wait_until_healthy(h1);
+        pair.wait_for(NATIVE);
+        pair.expect(Seen::Native);
+    }
 }
 
 #[test]
