@@ -163,7 +163,9 @@ impl Speaker<'_> {
         let mut kinds = BTreeMap::<IpNet, BgpPrefixKind>::new();
         // A drained node is about to go away, and other nodes serve the same addresses.
         let mut addresses = if own.is_draining { Vec::new() } else { catalog.addresses() };
-        self.is_withholding = self.readiness != Readiness::Serving && !addresses.is_empty();
+        // Outdated rules are no reason: all nodes get the same Services, so all of them might withdraw.
+        self.is_withholding =
+            matches!(self.readiness, Readiness::Starting | Readiness::Failing) && !addresses.is_empty();
         if self.is_withholding {
             addresses.clear();
         }
@@ -178,7 +180,7 @@ impl Speaker<'_> {
         let are_services_settled = match self.readiness {
             // The router keeps the previous process's routes, which kube-proxy may still be serving.
             Readiness::Starting => false,
-            Readiness::Serving => catalog.is_complete(),
+            Readiness::Serving | Readiness::Outdated => catalog.is_complete(),
             Readiness::Failing => true,
         };
         let is_complete = self.bgp.kubernetes.is_none() || are_services_settled || self.is_overdue;

@@ -26,13 +26,14 @@ const MAX_AFFINITY_ENTRIES: i32 = 262_144;
 /// DNAT precedes that of kube-proxy's leftover rules. The first source NAT ends a hook, so `translated` precedes all of
 /// them. `source_nat` follows the guard's `keep_source`.
 const BASE_CHAINS: [(&str, &str); 5] = [
-    ("prerouting", "nat hook prerouting priority -101"),
+    (PREROUTING, "nat hook prerouting priority -101"),
     ("output", "nat hook output priority -101"),
     ("delivered", "nat hook input priority 80"),
     ("translated", "nat hook postrouting priority 80"),
     ("source_nat", "nat hook postrouting priority 99"),
 ];
 
+pub(super) const PREROUTING: &str = "prerouting";
 const REMEMBER: &str = "remember";
 
 pub(super) fn script(pod_ranges: [IpNet; 2], service_ranges: &[IpNet]) -> String {
@@ -61,7 +62,7 @@ pub(super) fn script(pod_ranges: [IpNet; 2], service_ranges: &[IpNet]) -> String
     }
     // Last, so that a Service with one of these port numbers cannot open the host firewall for its endpoints.
     let mark = format!("ct mark set ct mark | {HEALTH_CHECK_MARK:#x}");
-    script.rule("prerouting", format_args!("meta l4proto . th dport @{HEALTH_PORTS} {mark}"));
+    script.rule(PREROUTING, format_args!("meta l4proto . th dport @{HEALTH_PORTS} {mark}"));
     // Replies to a pod of this node return here anyway. Those to other clients might take another path.
     script.rule("source_nat", format_args!("iifname != \"{POD_LINK_PREFIX}*\" masquerade fully-random"));
     script.finish()
@@ -83,7 +84,7 @@ fn translate(script: &mut Script, family: Family, ip: &str, pods: IpNet) {
     let [service, external] = ["service", "external"].map(|base| named(base, family));
     script.chain(&service);
     script.chain(&external);
-    for chain in ["prerouting", "output"] {
+    for chain in [PREROUTING, "output"] {
         script.rule(chain, format_args!("{frontend} @{} goto {service}", Class::All.set(family)));
         script.rule(chain, format_args!("{ip} daddr @{} goto {REFUSE}", named(CLUSTER_IPS, family)));
     }

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::service_proxy::{ProxyFrontend, ProxySummary};
 use meshwork_kubernetes::{DiskCache, Monitor};
 use meshwork_supervisor as supervisor;
-use meshwork_sys::netlink::{Family, TableFamily, firewall_table, has_set};
+use meshwork_sys::netlink::{Family, TableFamily, firewall_table, has_rule, has_set};
 use meshwork_sys::wake::Wake;
 use meshwork_sys::{Error, Result, nft};
 use meshwork_wire::service::protocol_name;
@@ -56,7 +56,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 
-/// Load balancers and BGP routers are told to avoid the node once its rules have been out of date for this long.
+/// Load balancers are told to avoid the node once its rules have been out of date for this long.
 const MAX_FAILURE_TIME: Duration = Duration::from_secs(30);
 
 /// These keep a listing within the response limit of the API's client.
@@ -78,7 +78,7 @@ struct Shared {
 #[derive(Default)]
 struct Status {
     summary: ProxySummary,
-    /// This process or an earlier one has installed the table.
+    /// The kernel has the rules of this process or an earlier one.
     has_rules: bool,
     /// Since when and why the kernel has refused changes.
     failure: Option<(Instant, String)>,
@@ -95,16 +95,20 @@ pub(crate) enum Readiness {
     /// No rules are installed yet.
     Starting,
     Serving,
-    /// The kernel has refused the rules for [`MAX_FAILURE_TIME`].
+    /// The kernel has refused updates for [`MAX_FAILURE_TIME`], but the previous rules still forward.
+    Outdated,
+    /// The same without any rules.
     Failing,
 }
 
 impl Status {
     fn readiness(&self) -> Readiness {
-        match &self.failure {
-            Some((since, _)) if since.elapsed() >= MAX_FAILURE_TIME => Readiness::Failing,
-            _ if self.has_rules => Readiness::Serving,
-            _ => Readiness::Starting,
+        let is_failing = self.failure.as_ref().is_some_and(|(since, _)| since.elapsed() >= MAX_FAILURE_TIME);
+        match (self.has_rules, is_failing) {
+            (false, false) => Readiness::Starting,
+            (true, false) => Readiness::Serving,
+            (true, true) => Readiness::Outdated,
+            (false, true) => Readiness::Failing,
         }
     }
 }
@@ -130,7 +134,8 @@ impl ServiceProxy {
             return Ok(None);
         };
         // The first batch creates the maps.
-        let has_rules = has_set(TableFamily::Inet, PROXY_TABLE, &Scope::Cluster.affinity_map(Family::V4))?;
+        let has_rules =
+            has_script()? && has_set(TableFamily::Inet, PROXY_TABLE, &Scope::Cluster.affinity_map(Family::V4))?;
         let refused = |source| Error::refused("start the service proxy", source);
         let file = health_checks::file(&config.socket);
         let shared = Arc::new(Shared {
@@ -233,7 +238,8 @@ fn health(shared: &Shared) -> ProxyHealth {
         (!status.has_rules).then(|| "Services do not work until they have been listed and installed".to_owned());
     let failure = status.failure.as_ref().map(|(_, error)| {
         format!(
-            "changes of Services are not applied: {error}; if this lasts, run `nft delete table inet {PROXY_TABLE}`"
+            "changes of Services are not applied: {error}; if this lasts, run `nft delete table inet {PROXY_TABLE}`, \
+             which stops Services on this node until a reload succeeds"
         )
     });
     let others = [&status.kube_proxy_fault, &status.listener_fault, &status.flow_fault].into_iter().flatten().cloned();
@@ -261,6 +267,11 @@ fn cache_directory(config: &Config) -> PathBuf {
 
 fn has_table() -> Result<bool> {
     Ok(firewall_table(TableFamily::Inet, PROXY_TABLE)?.is_some())
+}
+
+/// Whether the table's fixed parts are installed. `nft flush table` keeps the chains and sets, but not their rules.
+fn has_script() -> Result<bool> {
+    has_rule(PROXY_TABLE, chains::PREROUTING)
 }
 
 /// A panic has already ended the daemon.

@@ -128,9 +128,10 @@ impl Binding {
 /// The frontends of a Service in the families of its cluster IPs, and whether all fit in [`MAX_ELEMENTS`].
 pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site) -> (Vec<Binding>, bool) {
     let (mut bindings, mut room) = (Vec::new(), MAX_ELEMENTS);
+    let sources = SourceRanges::of(service, site);
     let mut add = |kind: Kind, frontend: Frontend, backends: &Arc<Backends>| -> Option<()> {
-        let source_ranges =
-            if kind == Kind::LoadBalancer { source_ranges(service, frontend.address, site) } else { None };
+        let sources = sources.as_ref().filter(|_| kind == Kind::LoadBalancer);
+        let source_ranges = sources.map(|ranges| ranges[usize::from(frontend.address.is_ipv6())].at(frontend.address));
         let elements = FRONTEND_ELEMENTS + backends.serving.len() + source_ranges.as_ref().map_or(0, Vec::len);
         room = room.checked_sub(elements)?;
         let (service, backends) = (Arc::clone(service), Arc::clone(backends));
@@ -227,15 +228,28 @@ fn backends(endpoints: &BTreeMap<SocketAddr, &Endpoint>, site: &Site) -> Backend
     }
 }
 
-/// The sources that may reach a load balancer's address. A list without a valid range of this family admits none.
-fn source_ranges(service: &Service, address: IpAddr, site: &Site) -> Option<Vec<IpNet>> {
-    let given = Some(&service.spec.load_balancer_source_ranges).filter(|given| !given.is_empty())?;
-    let parsed = given.iter().filter_map(|text| text.trim().parse::<IpNet>().ok());
-    let mut ranges = Vec::from_iter(parsed.filter(|range| range.addr().is_ipv4() == address.is_ipv4()));
-    // A node that has the address on an interface uses it as the source of its own connections.
-    if ranges.iter().any(|range| site.node_port_addresses.iter().any(|own| range.contains(own))) {
-        ranges.push(address.into());
+/// The sources of one address family that may reach a load balancer. A list without a valid range of the family admits none.
+struct SourceRanges {
+    /// Aggregated, because the kernel refuses overlapping elements.
+    ranges: Vec<IpNet>,
+    admits_node: bool,
+}
+
+impl SourceRanges {
+    /// For IPv4 and IPv6, unless the Service admits every source.
+    fn of(service: &Service, site: &Site) -> Option<[Self; 2]> {
+        let given = Some(&service.spec.load_balancer_source_ranges).filter(|given| !given.is_empty())?;
+        let parsed = given.iter().filter_map(|text| text.trim().parse::<IpNet>().ok());
+        let families: (Vec<_>, Vec<_>) = parsed.partition(|range| range.addr().is_ipv4());
+        Some(<[_; 2]>::from(families).map(|ranges| {
+            let admits_node = ranges.iter().any(|range| site.node_port_addresses.iter().any(|own| range.contains(own)));
+            Self { ranges: IpNet::aggregate(&ranges), admits_node }
+        }))
     }
-    // The kernel refuses overlapping elements.
-    Some(IpNet::aggregate(&ranges))
+
+    /// A node that has the load balancer's address on an interface uses it as the source of its own connections.
+    fn at(&self, address: IpAddr) -> Vec<IpNet> {
+        let own = self.admits_node.then(|| address.into());
+        IpNet::aggregate(&self.ranges.iter().copied().chain(own).collect())
+    }
 }

@@ -201,7 +201,6 @@ fn a_node_serves_from_its_first_rules_until_failures_persist() {
         assert_eq!(readiness(false, failing_for), Readiness::Starting);
         assert_eq!(readiness(true, failing_for), Readiness::Serving);
     }
-    for has_rules in [false, true] {
-        assert_eq!(readiness(has_rules, Some(MAX_FAILURE_TIME)), Readiness::Failing);
-    }
+    assert_eq!(readiness(true, Some(MAX_FAILURE_TIME)), Readiness::Outdated);
+    assert_eq!(readiness(false, Some(MAX_FAILURE_TIME)), Readiness::Failing);
 }

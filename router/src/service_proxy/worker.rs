@@ -12,7 +12,7 @@ use super::affinity::Affinity;
 use super::catalog::{Changes, HealthChecks};
 use super::kube_proxy::IPVS_LINK;
 use super::ledger::Ledger;
-use super::{Shared, flows, has_table, lock};
+use super::{Shared, flows, has_script, lock};
 use crate::datapath::kernel::balancer::{Item, UDP};
 use crate::datapath::kernel::{PROXY_TABLE, is_ours};
 use crate::listener::ListenerState;
@@ -48,6 +48,8 @@ pub(super) struct Worker {
     /// The table's fixed parts are missing. They are installed even before the first list, to keep connections to Services
     /// off the default route.
     needs_script: bool,
+    /// Another program has changed the table, and no reload has succeeded since.
+    is_damaged: bool,
     /// Lost notifications may have hidden a change by another program.
     is_suspect: bool,
     next_precaution: Instant,
@@ -78,7 +80,8 @@ impl Worker {
             // Replaces the health checks of the previous process.
             unpublished: Some(HealthChecks::new()),
             health_ports: Vec::new(),
-            needs_script: !has_table()?,
+            needs_script: !has_script()?,
+            is_damaged: false,
             is_suspect: false,
             next_precaution: Instant::now(),
             sweep: Vec::new(),
@@ -96,10 +99,11 @@ impl Worker {
             if let Err(error) = self.observe_kernel() {
                 return error;
             }
-            if *self.listener_state.borrow() == ListenerState::Open {
+            let owns_table = *self.listener_state.borrow() == ListenerState::Open;
+            if owns_table {
                 self.sync();
             }
-            let limit = if !self.sweep.is_empty() && !self.ledger.needs_reload() {
+            let limit = if owns_table && !self.sweep.is_empty() && !self.ledger.needs_reload() {
                 Duration::ZERO
             } else if self.affinity.is_dirty() || self.ledger.needs_reload() {
                 SWEEP_INTERVAL
@@ -119,13 +123,13 @@ impl Worker {
         if changes.firewall_lost {
             // A large transaction overflows every listener. The old socket may have lost a transaction's end.
             self.watch = Watch::start(&[PROXY_TABLE], &self.netlink)?;
-            is_damaged |= !self.needs_script && !has_table()?;
+            is_damaged |= !self.needs_script && !has_script()?;
             self.is_suspect |= !self.transactions.stands(firewall_generation()?);
         }
         if is_damaged {
             tracing::warn!("another program changed the table inet {PROXY_TABLE}; reloading it");
             self.ledger.invalidate();
-            self.needs_script = true;
+            (self.needs_script, self.is_damaged) = (true, true);
             // Inherited rules cannot be restored before the first list.
             let mut status = lock(&self.shared.status);
             status.has_rules = status.summary.synced && status.has_rules;
@@ -248,13 +252,14 @@ impl Worker {
         status.summary.busy_s += duration.as_secs_f64();
         if let Err(error) = outcome {
             status.summary.failures += 1;
+            status.has_rules &= !self.is_damaged;
             if status.failure.is_none() {
                 tracing::warn!(%error, "failed to update the service proxy's table; reloading it");
             }
             status.failure = Some((status.failure.take().map_or(started, |(since, _)| since), error.to_string()));
             return;
         }
-        (status.failure, status.has_rules) = (None, true);
+        (status.failure, status.has_rules, self.is_damaged) = (None, true, false);
         let summary = &mut status.summary;
         (summary.synced, summary.services, summary.frontends) = (true, services, frontends);
         summary.backends = self.ledger.backends();

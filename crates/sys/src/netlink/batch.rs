@@ -283,6 +283,14 @@ pub fn has_chain(family: TableFamily, table: &str, chain: &str) -> Result<bool> 
     exists(libc::NFT_MSG_GETCHAIN, family, table, &string(nfta::CHAIN_NAME, chain))
 }
 
+/// Whether a chain of an `inet` table exists and has a rule.
+pub fn has_rule(table: &str, chain: &str) -> Result<bool> {
+    let mut socket = NetfilterSocket::open("list an nftables chain")?;
+    let names = [string(TABLE_NAME, table), string(nfta::RULE_CHAIN, chain)].concat();
+    socket.send_request(kind(libc::NFT_MSG_GETRULE), INET, NLM_F_DUMP, &names)?;
+    Ok(Message::all(&socket.next()?).any(|message| message.kind == kind(libc::NFT_MSG_NEWRULE)))
+}
+
 /// Whether a table has a set or map of this name.
 pub fn has_set(family: TableFamily, table: &str, set: &str) -> Result<bool> {
     exists(libc::NFT_MSG_GETSET, family, table, &string(SET_NAME, set))

@@ -39,7 +39,7 @@ use netlink_packet_route::AddressFamily;
 
 pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
 pub use address::InterfaceAddress;
-pub use batch::{Batch, Committer, Element, Tuple, ValueType, has_chain, has_set, visit_map};
+pub use batch::{Batch, Committer, Element, Tuple, ValueType, has_chain, has_rule, has_set, visit_map};
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
 pub use firewall::{
     FirewallTable, TableFamily, firewall_byte_counters, firewall_counters, firewall_generation, firewall_table,

@@ -92,6 +92,17 @@ pub(super) fn repair_takeover_and_outage(cluster: &mut Cluster<'_>) {
     }
     wait_until_healthy(h1);
 
+    // A set of the wrong type prevents the repair.
+    let (outside, health) = (lab.host(3).namespace(), at(h1.underlay(), 10_256)[0]);
+    let table = "inet meshwork-proxy";
+    let conflict = format!("delete table {table}; add table {table}; add set {table} frontends4 {{ type mark; }}");
+    h1.exec(["nft", &conflict]).unwrap();
+    wait_for_reason(h1, "changes of Services are not applied");
+    expect_status(outside, health, "/livez", "503");
+    assert!(cluster.summary().failures < 25, "one retry per second: the node did not wait for 30 s of failures");
+    h1.exec(["nft", &format!("delete table {table}")]).unwrap();
+    expect_status(outside, health, "/livez", "200");
+
     h1.exec("ip address add 192.0.2.77/32 dev lo".split(' ')).unwrap();
     thread::scope(|scope| {
         let takeover = scope.spawn(|| {
@@ -103,7 +114,7 @@ pub(super) fn repair_takeover_and_outage(cluster: &mut Cluster<'_>) {
         }
     });
 
-    // Without the API server, a restart keeps the rules and a reboot restores them.
+    // Without the API server, a restart keeps the rules, and the cache restores them after a flush or a reboot.
     let _server = Server::start(lab.host(3).namespace(), "outside");
     cluster.api.apply(&slice("web", "IPv4", &[endpoint(lab.host(3).underlay()[0], lab.host(3))])).unwrap();
     expect(&client, [ips(20)[0]], "outside");
@@ -116,6 +127,10 @@ pub(super) fn repair_takeover_and_outage(cluster: &mut Cluster<'_>) {
     wait_for_reason(h1, "service proxy: cannot watch");
     assert_eq!(ask(&client, ips(20)[0]).0, "outside");
     expect_status(lab.host(3).namespace(), at(h1.underlay(), 31_000)[0], "/", "200");
+    h1.kill().unwrap();
+    h1.exec(["nft", &format!("flush table {table}")]).unwrap();
+    h1.start_with(&flags).unwrap();
+    expect(&client, [ips(20)[0]], "outside");
     lab.reboot(1).unwrap();
     h1.start_with(&flags).unwrap();
     expect(h1.namespace(), [ips(20)[0]], "outside");

@@ -79,7 +79,8 @@ pub(super) fn expect(from: &Namespace, addresses: impl IntoIterator<Item = Socke
 /// Waits for a status code from an HTTP server, and returns the response.
 #[track_caller]
 pub(super) fn expect_status(from: &Namespace, to: SocketAddr, path: &str, code: &str) -> String {
-    let (request, mut response) = (format!("GET {path} HTTP/1.1\r\nHost: node\r\n\r\n"), String::new());
+    let (request, mut response) =
+        (format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n"), String::new());
     wait_for(&format!("{to}{path}"), code, || {
         response =
             from.run(|| exchange(to, &request, CONNECT_TIMEOUT)).unwrap().unwrap_or_else(|error| error.to_string());
