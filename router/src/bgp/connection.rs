@@ -32,7 +32,7 @@ const TRAFFIC_CLASS: u32 = 0xc0;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionError {
-    #[error("cannot read the password file {0}: {1}; create it or correct password-file")]
+    #[error("cannot read the password file {0}: {1}; correct the file or its path")]
     PasswordFile(PathBuf, io::Error),
     #[error("the password in {0} must be one line of 1 to {MAX_MD5_KEY_BYTES} bytes; correct the file")]
     Password(PathBuf),
@@ -175,7 +175,7 @@ fn socket(peer: IpAddr, source: Option<IpAddr>, ttl: u8) -> io::Result<TcpSocket
 }
 
 /// Read for every attempt, so that a corrected or rotated password needs no restart.
-fn password(path: &Path) -> Result<Zeroizing<String>, ConnectionError> {
+pub(super) fn password(path: &Path) -> Result<Zeroizing<String>, ConnectionError> {
     let text =
         meshwork_settings::read_file(path).map_err(|error| ConnectionError::PasswordFile(path.to_owned(), error));
     let text = Zeroizing::new(text?);

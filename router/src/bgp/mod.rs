@@ -16,6 +16,7 @@ mod speaker;
 mod withdrawal;
 
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use meshwork_bgp::Restart;
@@ -47,6 +48,18 @@ pub(crate) fn check_ranges(bgp: &BgpConfig) -> Result<(), ConfigError> {
         }
     }
     Ok(())
+}
+
+/// Keeps a takeover from ending working sessions. Without a running daemon, a bad password must not keep the mesh down.
+pub(crate) fn check_passwords(bgp: &BgpConfig, config: &Config) -> Result<(), ConfigError> {
+    if config.takeover.is_none() || UnixStream::connect(&config.socket).is_err() {
+        return Ok(());
+    }
+    let peers = interfaces::Interfaces::read().unwrap_or_default().select(&bgp.peers, &config.nickname);
+    let mut files = peers.into_iter().filter_map(|peer| peer.password_file.as_deref());
+    files
+        .try_for_each(|file| connection::password(file).map(drop))
+        .map_err(|error| ConfigError::Value { setting: "--bgp-peer", message: error.to_string() })
 }
 
 /// Starts announcing if BGP is on, and withdraws what the previous process announced to other routers. `found_datapath` says

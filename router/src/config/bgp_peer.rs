@@ -77,8 +77,9 @@ impl BgpPeer {
         if [true, false].iter().any(|v4| next_hops.iter().filter(|it| it.addr().is_ipv4() == *v4).count() > 1) {
             return Err("next-hop: give at most one per IP family".to_owned());
         }
-        let peer_as = peer_as
-            .ok_or_else(|| format!("the router's AS is missing; write \"{address} as=NUMBER\", without a comma"))?;
+        let peer_as = peer_as.ok_or_else(|| {
+            format!("the router's AS is missing; write \"{address} as=NUMBER\" in quotes, without a comma")
+        })?;
         let port = port.unwrap_or(PORT);
         Ok(Self { address, port, peer_as, local_as, nodes, password_file, multihop, communities, source, next_hops })
     }

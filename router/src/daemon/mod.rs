@@ -115,7 +115,10 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     // Checks that nftables works. Without it, nothing stops packets from leaving unencrypted.
     nft::list_table("inet", guard::TABLE_NAME)?;
-    bgp.iter().try_for_each(crate::bgp::check_ranges)?;
+    if let Some(bgp) = &bgp {
+        crate::bgp::check_ranges(bgp)?;
+        crate::bgp::check_passwords(bgp, &config)?;
+    }
     supervisor::install();
     match raise_open_file_limit() {
         Ok(limit) => tracing::debug!(limit, "raised the open file limit"),

@@ -76,7 +76,7 @@ pub(crate) async fn run(
     let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
     let unknown = || {
         TraceError::Invalid(format!(
-            "the source {} is not a pod or node of this mesh; an outside address needs a pod or an announced address as the destination",
+            "the source {} is not a pod or node of this mesh; an outside address needs a pod or an announced Service address as the destination",
             request.source
         ))
     };

@@ -200,7 +200,8 @@ impl Evidence {
                     .map(|path| format!("; path state{}: {}", transport(path), path.reason));
                 let what = if refusal.is_some() { "got no answer from" } else { "did not arrive at" };
                 let detail = format!("the packet left {source} but {what} {node}{}", state.unwrap_or_default());
-                let remedy = "see `meshctl paths` and the drop counters in `meshctl status` on both nodes";
+                let remedy = "repeat the trace if the path has just changed; otherwise see `meshctl paths` and the \
+                              drop counters in `meshctl status` on both nodes";
                 return Ok(Step::ok(Stage::Path, node, detail).failed(Cause::PathDown, remedy));
             }
         }

@@ -102,7 +102,10 @@ impl NativeRouting {
                 (None, None) if vxlan.status(path.peer).is_some() => {
                     path.reason += "; no native routing: the peer does not set --native-routing";
                 }
-                (None, None) => {}
+                (None, None) => {
+                    path.reason +=
+                        "; no native routing: --encryption or --trusted-subnet of either node requires encryption";
+                }
             }
         }
     }
@@ -146,10 +149,7 @@ impl Peer {
     /// Why blocks of either node are not validated.
     fn obstacles(&self) -> Vec<String> {
         let (mut obstacles, mut unanswered, mut validating) = (Vec::new(), Vec::new(), Vec::new());
-        for (path, family) in self.paths.iter().zip(["IPv4", "IPv6"]) {
-            if path.link().is_none() {
-                obstacles.push(format!("the nodes have no permitted {family} route to each other; check their addresses and --trusted-subnet"));
-            }
+        for path in &self.paths {
             // Without a working pair, the local blocks are down only for lack of a partner.
             let local =
                 path.blocks(Side::Local, false).filter(|_| path.is_up()).map(|it| format!("from {}", it.prefix));
@@ -168,6 +168,9 @@ impl Peer {
         }
         obstacles
             .extend((!validating.is_empty()).then(|| format!("the route {} is being validated", list(&validating))));
+        // Last, because many networks have or trust only one family.
+        let unlinked = self.paths.iter().zip(["IPv4", "IPv6"]).filter(|(path, _)| path.link().is_none());
+        obstacles.extend(unlinked.map(|(_, family)| format!("the nodes have no permitted {family} route")));
         obstacles
     }
 }

@@ -95,6 +95,11 @@ fn a_failed_session_is_explained_and_does_not_block_readiness() {
     [h1, h2].into_iter().for_each(|host| drop(wait_until_healthy(host)));
     assert!(meshctl(h1, &["bgp"]).contains("last error with 198.19.1.1"));
 
+    let mistyped = racks.bgp_flags(&h1.directory().join("missing"));
+    let refused = h1.take_over_with(&crate::racks::words(&mistyped)).unwrap_err().to_string();
+    assert!(refused.contains("cannot read the password file"), "{refused}");
+    wait_until_healthy(h1);
+
     let archive = h1.directory().join("report.tar.gz").display().to_string();
     meshctl(h1, &["report", &archive]);
     let everything = sh(h1.namespace(), &format!("tar -xzOf {archive}; cat {}", h1.log().display()));

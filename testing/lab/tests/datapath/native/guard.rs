@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use meshwork_lab::Ping;
 
-use super::{MARKER, Pair, SHARED, Seen, answers, builder, expect, sh, share_link};
+use super::{MARKER, Pair, SHARED, Seen, answers, builder, expect, sh, share_link, wait_for_reason};
 use crate::support::{finish_capture, wait_for_local_route, wait_until};
 
 #[test]
@@ -18,6 +18,7 @@ fn only_the_peer_may_use_its_addresses_and_nothing_leaks_to_a_stricter_node() {
     pair.expect(Seen::Native);
     wait_until("the tunnel", || strict.addresses().iter().all(|address| answers(target.namespace(), *address)));
     expect(lab, target.namespace(), strict.addresses(), Seen::Encrypted);
+    wait_for_reason(h1, "h3", "either node requires encryption");
 
     // The fabric is on both of h1's links, and sends as a pod. Only with h2's MAC address and prefix does that get through.
     let fabric = lab.fabric().namespace();
