@@ -1,4 +1,5 @@
-//! Keeps network policy and isolated pools closed across `nft flush ruleset`, which every restart of nftables.service runs.
+//! Keeps network policy, isolated pools and the source checks of BGP and native routing closed across `nft flush ruleset`,
+//! which every restart of nftables.service runs.
 //!
 //! A table that the flush cannot remove ([`Interlock`]) drops new pod connections unless an `attest_*` chain in
 //! `inet meshwork` has marked them. A flush removes that chain, and it returns only after the guard rules and a policy
@@ -73,8 +74,8 @@ fn install() -> Option<Interlock> {
     let unsupported = |error: &meshwork_sys::Error| {
         tracing::warn!(
             %error,
-            "cannot protect network policy and isolated pools from `nft flush ruleset`: they are not enforced between a flush and the \
-             repair; use Linux 5.12 or later"
+            "cannot protect network policy, isolated pools and source checks from `nft flush ruleset`: they are not enforced \
+             between a flush and the repair; use Linux 5.12 or later"
         );
     };
     Interlock::install("meshwork-interlock", PRIORITY, POD_LINK_PREFIX).inspect_err(unsupported).ok()
