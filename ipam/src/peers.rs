@@ -45,6 +45,8 @@ pub(crate) struct Peers {
     voter_table: VoterTable,
     /// The members whose release accepts ring entries below the ordinary minimum size.
     accept_small_blocks: BTreeSet<PeerId>,
+    /// The ephemeral nodes, which may include this one, and the silence after which each is removed.
+    ephemeral: BTreeMap<PeerId, Duration>,
 }
 
 impl Peers {
@@ -63,6 +65,7 @@ impl Peers {
             removed: BTreeSet::new(),
             voter_table: VoterTable::default(),
             accept_small_blocks: BTreeSet::new(),
+            ephemeral: BTreeMap::new(),
         }
     }
 
@@ -77,6 +80,7 @@ impl Peers {
         }
         self.roster.extend(self.ranges.iter().map(|(peer, ranges)| (*peer, ranges.v4)));
         self.last_seen.extend(self.alive.difference(&alive).map(|peer| (*peer, now)));
+        self.last_seen.retain(|peer, _| members.contains_key(peer) || !self.removed.contains(peer));
         self.responsive.retain(|peer| alive.contains(peer));
         (self.alive, self.members) = (alive, members);
         any_arrived
@@ -98,7 +102,7 @@ impl Peers {
         self.removed = latest.keys().copied().collect();
         self.removals = latest;
         for peer in self.removed.difference(&self.alive) {
-            if self.is_settled(snapshot, *peer) {
+            if self.is_settled(snapshot, *peer) || self.ephemeral.contains_key(peer) {
                 self.roster.remove(peer);
             }
         }
@@ -116,6 +120,18 @@ impl Peers {
 
     pub(crate) fn accepts_small_blocks(&self, peer: PeerId) -> bool {
         self.accept_small_blocks.contains(&peer)
+    }
+
+    pub(crate) fn set_ephemeral(&mut self, nodes: BTreeMap<PeerId, Duration>) {
+        self.ephemeral = nodes;
+    }
+
+    pub(crate) fn ephemeral(&self) -> &BTreeMap<PeerId, Duration> {
+        &self.ephemeral
+    }
+
+    pub(crate) fn is_ephemeral(&self, node: PeerId) -> bool {
+        self.ephemeral.contains_key(&node)
     }
 
     pub(crate) fn mark_seen(&mut self, peer: PeerId, now: Instant) {

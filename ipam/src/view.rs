@@ -60,6 +60,21 @@ impl View<'_> {
         self.peers.ranges().get(&peer).is_some_and(|ranges| ranges.v4 == self.config.range4)
     }
 
+    /// The reachable peers with this node's IPv4 range.
+    pub(crate) fn reachable_in_range(&self) -> impl Iterator<Item = PeerId> {
+        self.peers.ranges().iter().filter(|(_, ranges)| ranges.v4 == self.config.range4).map(|(peer, _)| *peer)
+    }
+
+    /// The number of addresses that unreachable peers own.
+    pub(crate) fn stranded(&self) -> u64 {
+        self.ring.cached_stranded(|| self.unreachable_owners().map(|(_, owned)| owned).sum())
+    }
+
+    /// The unreachable owners, with the number of addresses of each.
+    pub(crate) fn unreachable_owners(&self) -> impl Iterator<Item = (PeerId, u64)> {
+        self.ring.owned_within(self.config.range4).into_iter().filter(|(owner, _)| !self.peers.is_reachable(*owner))
+    }
+
     /// Whether a peer, reachable or not, is known to use another IPv4 range, and so holds no block of this ring.
     pub(crate) fn has_other_range(&self, peer: PeerId) -> bool {
         self.peers.range_of(peer).is_some_and(|range| range != self.config.range4)

@@ -123,7 +123,8 @@ impl Admission {
         let mut admitted = BTreeSet::new();
         let waiting = std::mem::take(&mut self.candidates);
         for &peer in peers.alive() {
-            if table.get(peer).is_voter() || !view.shares_range(peer) || peers.is_removed(peer) {
+            let is_eligible = view.shares_range(peer) && !peers.is_removed(peer) && !peers.is_ephemeral(peer);
+            if table.get(peer).is_voter() || !is_eligible {
                 continue;
             }
             let at = waiting.get(&peer).copied().unwrap_or(later);
@@ -135,7 +136,10 @@ impl Admission {
             }
         }
 
-        let is_leaving = |peer: &PeerId| peers.is_gone(*peer) && table.get(*peer).retired.is_none();
+        // Ephemeral nodes come in large numbers, and are simply removed again if gossip forgets their removal.
+        let needs_record = |peer: PeerId| table.get(peer).is_voter() || !peers.is_ephemeral(peer);
+        let is_leaving =
+            |peer: &PeerId| peers.is_gone(*peer) && table.get(*peer).retired.is_none() && needs_record(*peer);
         let is_certain = |peer: &PeerId| !table.get(*peer).is_voter() || peers.is_settled(view.snapshot, *peer);
         let (mut retired, mut unsettled): (BTreeSet<_>, BTreeSet<_>) =
             peers.removed().iter().copied().filter(is_leaving).partition(is_certain);

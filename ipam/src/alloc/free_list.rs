@@ -1,8 +1,8 @@
 //! The free list of one address family, with addresses represented as numbers.
 //!
-//! Fresh addresses are allocated first, lowest first, which keeps large blocks intact. Recently freed ones follow in
-//! FIFO order, so that stale traffic does not reach a new pod. Reclaimed blocks come last and are used from the top,
-//! because a removed peer that runs again leases from the bottom.
+//! Fresh addresses are allocated first, upwards from the node's own address, which keeps large blocks intact. Recently
+//! freed ones follow in FIFO order, so that stale traffic does not reach a new pod. Reclaimed blocks come last and are
+//! used from the top, because a removed peer that runs again leases from the bottom.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +47,8 @@ pub(crate) struct FreeList {
     pools: Vec<((u32, u32), Section)>,
     /// Numbers that count as reclaimed whenever they are free and not queued.
     from_removed: IntervalSet,
+    /// Fresh numbers outside pools and below this one are used after those above it.
+    start: u32,
 }
 
 /// Free addresses with a common allocation order.
@@ -75,7 +77,11 @@ impl FreeList {
             ((first, last), section)
         };
         let pools = pools.into_iter().map(&mut section).collect();
-        Self { common, pools, from_removed }
+        Self { common, pools, from_removed, start: 0 }
+    }
+
+    pub(crate) fn start_at(&mut self, number: u32) {
+        self.start = number;
     }
 
     /// The number of free addresses outside pools.
@@ -97,7 +103,10 @@ impl FreeList {
     /// The next number to allocate, from the pool with this span or from the common section.
     pub(crate) fn next(&self, pool: Option<(u32, u32)>) -> Option<u32> {
         match pool {
-            None => self.common.next(&self.from_removed),
+            None => {
+                let above = self.common.fresh.overlapping(self.start, u32::MAX).next();
+                above.map(|(first, _)| first.max(self.start)).or_else(|| self.common.next(&self.from_removed))
+            }
             Some(span) => self.pools.iter().find(|(of, _)| *of == span)?.1.next(&self.from_removed),
         }
     }

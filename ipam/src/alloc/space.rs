@@ -199,6 +199,9 @@ impl AddressSpace {
 
     fn insert(&mut self, ring: &RingState, lease: &Lease) {
         self.quarantined.remove(&lease.name);
+        if let Some(own) = lease.ipv4().filter(|_| lease.is_node()) {
+            self.free4.start_at(own.into());
+        }
         for address in &lease.pod.addresses {
             let (list, number) = self.locate_mut(*address);
             list.take(number);

@@ -168,6 +168,7 @@ impl Ipam {
 
     fn on_gossip(&mut self, ring_changed: bool, out: &mut Decision) {
         self.agenda.reconcile = true;
+        self.spread.schedule(view!(self));
         if ring_changed {
             self.writer.on_ring_changed(view!(self));
             out.effects.push(Effect::OwnershipChanged);

@@ -62,6 +62,7 @@ use crate::transfer::Transfers;
 use crate::transfer::donor::Donor;
 use crate::transfer::drain::Drain;
 use crate::transfer::request::Requester;
+use crate::transfer::spread::Spread;
 use crate::voters::{Admission, VoterRecord};
 
 /// Delay before the next write after a failed commit.
@@ -88,6 +89,7 @@ pub struct Ipam {
     donor: Donor,
     transfers: Transfers,
     drain: Drain,
+    spread: Spread,
     writer: RecordWriter,
     witness: Witness,
     recovery: Recovery,
@@ -138,6 +140,7 @@ impl Ipam {
             donor: Donor::default(),
             transfers: Transfers::default(),
             drain: Drain::default(),
+            spread: Spread::default(),
             writer: RecordWriter::default(),
             witness: Witness::default(),
             recovery: Recovery::new(&durable),
@@ -219,6 +222,12 @@ impl Ipam {
         self.peers.set_accept_small_blocks(peers);
     }
 
+    /// Sets the ephemeral nodes, including this one if it is, and the silence after which each is removed. They are never
+    /// witnesses or voters. Call it before the [`crate::Input::Members`] that introduces such a node.
+    pub fn set_ephemeral_nodes(&mut self, nodes: BTreeMap<PeerId, Duration>) {
+        self.peers.set_ephemeral(nodes);
+    }
+
     /// Replaces the addresses that are never leased, whichever node owns them. Only a drain transfers them. Existing
     /// leases are not affected.
     pub fn withhold(&mut self, addresses: BTreeSet<Ipv4Addr>) {
@@ -250,6 +259,7 @@ impl Ipam {
                 Change::PutDeed(local) => {
                     self.writer.on_record_stored(&self.snapshot, &self.removals.records(), local);
                     self.transfers.on_record_stored(local);
+                    self.spread.schedule(view!(self));
                     self.publisher.mark_dirty();
                     ballots_changed = true;
                 }

@@ -69,6 +69,7 @@ impl Ipam {
             self.admission.poll_timeout(),
             self.witness.poll_timeout(view),
             self.drain.poll_timeout(self.now, &self.donor),
+            self.spread.poll_timeout(view),
             self.agenda.storage_retry,
             self.requester.poll_timeout().filter(|_| !self.agenda.reconcile),
             self.allocator.poll_timeout(),
@@ -144,6 +145,10 @@ impl Ipam {
                 Self::advance_removals,
                 |ipam, out| {
                     ipam.drain.advance(view!(ipam), &ipam.donor, out);
+                    ipam.write_record(out);
+                },
+                |ipam, out| {
+                    ipam.spread.advance(view!(ipam), &ipam.donor, out);
                     ipam.write_record(out);
                 },
             ],

@@ -1,7 +1,6 @@
-//! Quorums of all nodes of one range, which stand in for lost witnesses unless recovery is strict.
+//! Majorities of the permanent nodes of one range, which keep the smaller side of a partition from reclaiming blocks.
 //!
-//! An owner may prepare and commit on more than half of the voters, counting itself. A remover also reads from at least
-//! half, so the two intersect and it finds writes that the witnesses missed.
+//! Only removal needs them. Leases, transfers and recovery never wait for a majority.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -22,6 +21,13 @@ pub(crate) struct Voters {
 }
 
 impl Voters {
+    fn permanent(view: &View<'_>, mut voters: BTreeSet<PeerId>, mut others: BTreeSet<PeerId>) -> Self {
+        for nodes in [&mut voters, &mut others] {
+            nodes.retain(|node| !view.peers.is_ephemeral(*node));
+        }
+        Self { voters, others }
+    }
+
     /// The voters that this node has admitted, and itself. Until it has admitted any, the ring's owners stand in.
     pub(crate) fn admitted(view: &View<'_>) -> Self {
         let table = view.peers.voter_table();
@@ -29,7 +35,7 @@ impl Voters {
             true => table.voters().copied().filter(|peer| !view.has_other_range(*peer)).chain([view.me]).collect(),
             false => view.ring.owners().clone(),
         };
-        Self { voters, others: BTreeSet::new() }
+        Self::permanent(view, voters, BTreeSet::new())
     }
 
     /// The current voters and all other known nodes. A removed peer counts while the ring shows it as an owner.
@@ -40,16 +46,19 @@ impl Voters {
         let stored = view.snapshot.wards.keys().filter(has_blocks).chain(witnesses);
         let known = stored.filter(|peer| !view.peers.is_removed(**peer)).chain(view.peers.roster());
         let in_range = known.filter(|peer| !view.has_other_range(**peer) && !view.peers.is_gone(**peer));
-        Self { others: in_range.chain(view.ring.owners()).copied().collect(), ..Self::admitted(view) }
+        Self::permanent(view, Self::admitted(view).voters, in_range.chain(view.ring.owners()).copied().collect())
     }
 
-    /// The voters among which an unreachable `owner` may have found a majority. Removing or adding nodes since must not
-    /// turn the minority that missed its writes into half.
+    /// The voters as an unreachable `owner` last knew them. Removing or adding nodes since must not turn the minority
+    /// that missed its writes into half.
     pub(crate) fn of_owner(view: &View<'_>, owner: PeerId, prepare: &PreparePhase) -> Self {
         let (peers, table) = (view.peers, view.peers.voter_table());
         if view.has_other_range(owner) {
             let others = view.all_nodes_except(owner).into_iter().filter(|node| *node != view.me).chain([owner]);
-            return Self { voters: known_to(view, owner, prepare), others: others.collect() };
+            return Self::permanent(view, known_to(view, owner, prepare), others.collect());
+        }
+        if peers.is_ephemeral(owner) {
+            return Self::new(view);
         }
         let Self { mut voters, mut others } = Self::new(view);
         others.extend(voters.iter().chain([&owner]));
@@ -60,7 +69,7 @@ impl Voters {
             let unsettled = peers.removed().iter().copied().filter(|peer| !peers.is_settled(view.snapshot, *peer));
             others.extend(unsettled.filter(is_in_range));
             others.extend(prepare.missing().into_iter().filter(|node| !peers.is_gone(*node)));
-            return Self { voters: known_to(view, owner, prepare), others };
+            return Self::permanent(view, known_to(view, owner, prepare), others);
         };
         let is_later = |change: Option<u64>| missed.is_some() && change >= missed;
         voters.retain(|node| !is_later(table.get(*node).admitted));
@@ -69,7 +78,7 @@ impl Voters {
         };
         let retired = table.iter().filter(|(_, record)| is_later(record.retired) && may_have_voted(record));
         others.extend(retired.map(|(peer, _)| peer).filter(is_in_range));
-        Self { voters, others }
+        Self::permanent(view, voters, others)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = PeerId> {

@@ -5,6 +5,9 @@
 //! A record has one writer at a time: its owner, until another node obtains promises for a higher ballot from a read
 //! quorum. This is Paxos (Lamport, 1998) with flexible quorums (Howard et al., 2016), with the witnesses as acceptors.
 //! There is one instance per owner, whose value is rewritten under the same ballot.
+//!
+//! Unless recovery is strict, an owner does not wait for lost witnesses. A remover then also reads from every node that
+//! it reaches, and can miss only transfers to nodes that it does not reach.
 
 pub(crate) mod accept;
 pub(crate) mod majority;

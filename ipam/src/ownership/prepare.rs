@@ -127,7 +127,9 @@ impl PreparePhase {
 
     /// Whether all of `nodes` have promised, with digests that match gossip.
     pub(crate) fn is_in_sync_with(&self, view: &View<'_>, nodes: &BTreeSet<PeerId>) -> bool {
-        self.is_promised_by(nodes) && self.out_of_sync(view).is_disjoint(nodes)
+        nodes
+            .iter()
+            .all(|node| self.promises.get(node).is_some_and(|promise| promise.ring == Some(view.digest_of(*node))))
     }
 
     /// The additionally queried nodes whose digests differ from gossip.

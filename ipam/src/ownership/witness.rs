@@ -100,12 +100,13 @@ impl Witness {
         let is_complete = !is_reclaiming(view, removed, owner, from) && unpublished(view).count() <= MAX_UNPUBLISHED;
         // Such a promise counts towards neither a quorum of witnesses nor unanimity.
         let counts = from == owner || !is_minority_newcomer(view, from);
+        // A node without witnesses may have been removed without learning of it. The only permanent host never has any.
+        let is_fenced = view.snapshot.is_witnessed() || view.peers.is_ephemeral(owner);
         let promise = Promise {
             // As the owner's remover, this node may know a later write than as its witness.
             deed: stored.into_iter().chain(removed.committed(owner)).max_by_key(|record| record.rank()).cloned(),
             is_fresh: counts && is_fresh(view, owner),
-            // A node without witnesses may have been removed without learning of it.
-            is_proven: counts && view.confirmed && view.snapshot.is_witnessed() && !was_skipped,
+            is_proven: counts && view.confirmed && is_fenced && !was_skipped,
             silence: view.now.duration_since(last_seen).as_millis() as u64,
             ring: (counts && is_complete).then_some(view.published_digest),
             untold: unpublished(view).take(MAX_UNPUBLISHED).collect(),

@@ -11,8 +11,8 @@ use crate::effect::Decision;
 use crate::message::Message;
 use crate::ownership::RemovedRecords;
 use crate::ownership::accept::{AcceptPhase, RETRY_INTERVAL};
-use crate::ownership::majority::Voters;
 use crate::ownership::record::{Ballot, Block, OwnershipRecord, Receipt, Transfer, WITNESSES, write_quorum};
+use crate::peers::DISCOVERY_TIMEOUT;
 use crate::recovery::RECOVERY_TIMEOUT;
 use crate::snapshot::{BlockState, Change, HeldBlock, LocalRecord, Snapshot};
 use crate::view::View;
@@ -27,6 +27,8 @@ const PRUNE_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct RecordWriter {
     accept: AcceptPhase,
+    /// When the last write is committed even if reachable witnesses stay silent, as one with a full disk does.
+    deadline: Option<Instant>,
     /// Whether the choice of witnesses reflects the current membership.
     witnesses_reviewed: bool,
     /// Receipts to omit from the next write of the local record or of a removed peer's.
@@ -52,7 +54,7 @@ impl RecordWriter {
             // For the very first transfer, donor and recipient witness each other.
             let donors = receipts.iter().map(|receipt| receipt.giver);
             let mut parties = donors.chain(record.given.iter().map(|transfer| transfer.part.owner));
-            record.witnesses.extend(parties.find(|peer| *peer != view.me));
+            record.witnesses.extend(parties.find(|peer| *peer != view.me && !view.peers.is_ephemeral(*peer)));
         }
         if (OwnershipRecord { write: before.deed.write, ..record.clone() }) != before.deed {
             let uncommitted = withheld_blocks(&before, &record);
@@ -88,16 +90,28 @@ impl RecordWriter {
         }
     }
 
-    /// Marks the last write as committed once both the old and the new witnesses have a quorum, or a majority of
-    /// all nodes stands in for them.
-    pub(crate) fn commit(&self, view: &View<'_>, out: &mut Decision) {
+    /// Marks the last write as committed once both the old and the new witnesses have a quorum. Unless recovery is strict,
+    /// lost witnesses are replaced if possible, and not waited for.
+    pub(crate) fn commit(&mut self, view: &View<'_>, out: &mut Decision) {
         let Some(local) = view.snapshot.deed.as_ref().filter(|local| !local.recorded) else { return };
-        let has_quorums =
-            [&local.anchors, &local.deed.witnesses].iter().all(|set| self.accept.has_quorum(set, view.peers));
-        let has_stored = |node| node == view.me || self.accept.is_acked_by(node);
-        if has_quorums || (uses_majority(view, local) && Voters::new(view).more_than_half(has_stored)) {
-            out.changes.push(Change::PutDeed(Box::new(LocalRecord::committed(local.deed.clone()))));
+        let has_quorum = |set: &[PeerId]| self.accept.has_quorum(set, view.peers);
+        if !(has_quorum(&local.anchors) && has_quorum(&local.deed.witnesses)) {
+            if view.is_strict() || !view.may_write {
+                return;
+            }
+            if let Some(witnesses) = replace_lost(view, &local.deed.witnesses) {
+                let record = OwnershipRecord { write: local.deed.write + 1, witnesses, ..local.deed.clone() };
+                return store_record(view, record, local.anchors.clone(), local.in_transit.clone(), out);
+            }
+            let is_awaited = |witness: &PeerId| !self.accept.is_acked_by(*witness) && !is_lost(view, *witness);
+            let waits = |set: &[PeerId]| !has_quorum(set) && set.iter().any(is_awaited);
+            if (waits(&local.anchors) || waits(&local.deed.witnesses))
+                && view.now < *self.deadline.get_or_insert(view.now + RECOVERY_TIMEOUT)
+            {
+                return;
+            }
         }
+        out.changes.push(Change::PutDeed(Box::new(LocalRecord::committed(local.deed.clone()))));
     }
 
     /// Drops closed receipts from the record, so that a remover need not query their donors.
@@ -138,6 +152,7 @@ impl RecordWriter {
         if before.record().is_none_or(|record| record.rank() != local.deed.rank()) {
             self.accept = AcceptPhase::default();
         }
+        self.deadline.take_if(|_| local.recorded || before.record().is_none_or(|old| old.ballot != local.deed.ballot));
         self.closed.retain(|receipt| removed.iter().chain([&local.deed]).any(|record| record.taken.contains(receipt)));
     }
 
@@ -180,7 +195,7 @@ impl RecordWriter {
         let prune = idle_record(view).and(self.closed_since).map(|since| since + PRUNE_DELAY);
         let retry = self.accept.poll_timeout(view.now, live_acceptors(view, local), retry_interval(local));
         let losses = local.acceptors().filter_map(|witness| lost_at(view, *witness));
-        losses.filter(|at| !local.recorded && *at > view.now).chain(retry).chain(prune).min()
+        losses.chain(self.deadline).filter(|at| !local.recorded && *at > view.now).chain(retry).chain(prune).min()
     }
 }
 
@@ -205,9 +220,9 @@ pub(crate) fn is_replicated(view: &View<'_>, local: &LocalRecord) -> bool {
     local.recorded && (has_witness || choose_witnesses(view, &[]).is_empty())
 }
 
-/// The unreachable witnesses of an uncommitted write.
+/// The unreachable witnesses that block an uncommitted write, which only strict recovery lets them do.
 pub(crate) fn missing_witnesses(view: &View<'_>) -> BTreeSet<PeerId> {
-    let pending = view.snapshot.deed.iter().filter(|local| !local.recorded && view.may_write);
+    let pending = view.snapshot.deed.iter().filter(|local| !local.recorded && view.may_write && view.is_strict());
     pending.flat_map(LocalRecord::acceptors).copied().filter(|witness| !view.peers.is_alive(*witness)).collect()
 }
 
@@ -216,27 +231,32 @@ fn idle_record<'a>(view: &View<'a>) -> Option<&'a LocalRecord> {
     view.snapshot.deed.as_ref().filter(|local| local.recorded && view.confirmed)
 }
 
-/// Whether the last write goes to all nodes, because too many witnesses are lost and a majority is reachable.
-pub(crate) fn uses_majority(view: &View<'_>, local: &LocalRecord) -> bool {
-    let remains = |witness: &&PeerId| lost_at(view, **witness).is_none_or(|at| view.now < at);
-    let lacks_quorum = |set: &[PeerId]| {
-        let is_awaited = |witness: &PeerId| !remains(&witness) && !view.peers.is_removed(*witness);
-        set.iter().filter(remains).count() < write_quorum(set.len()) && set.iter().any(is_awaited)
-    };
-    !local.recorded
-        && (lacks_quorum(&local.anchors) || lacks_quorum(&local.deed.witnesses))
-        && Voters::new(view).more_than_half(|node| view.peers.is_reachable(node))
+/// When this node stops waiting for an unreachable witness. One that it has not seen since it started may still connect.
+fn lost_at(view: &View<'_>, witness: PeerId) -> Option<Instant> {
+    let at = view.peers.last_seen(witness).unwrap_or(view.started + DISCOVERY_TIMEOUT);
+    (!view.is_strict() && !view.peers.is_alive(witness)).then_some(at)
 }
 
-/// When this node stops waiting for an unreachable witness.
-fn lost_at(view: &View<'_>, witness: PeerId) -> Option<Instant> {
-    view.absent_since(witness).filter(|_| !view.is_strict()).map(|since| since + RECOVERY_TIMEOUT)
+fn is_lost(view: &View<'_>, witness: PeerId) -> bool {
+    lost_at(view, witness).is_some_and(|at| view.now >= at)
+}
+
+/// Other witnesses, if too many are lost for a quorum and reachable nodes can take their place.
+fn replace_lost(view: &View<'_>, current: &[PeerId]) -> Option<Vec<PeerId>> {
+    let (lost, rest): (Vec<PeerId>, Vec<PeerId>) = current.iter().partition(|witness| is_lost(view, **witness));
+    if rest.len() >= write_quorum(current.len()) {
+        return None;
+    }
+    let mut chosen = choose_witnesses(view, &rest);
+    let has_new = chosen.iter().any(|witness| !current.contains(witness));
+    chosen.extend(lost.into_iter().filter(|witness| !view.peers.is_removed(*witness)));
+    chosen.truncate(WITNESSES);
+    chosen.sort_unstable();
+    has_new.then_some(chosen)
 }
 
 fn live_acceptors<'a>(view: &View<'a>, local: &'a LocalRecord) -> impl Iterator<Item = PeerId> {
-    let others = uses_majority(view, local).then(|| view.peers.alive()).into_iter().flatten();
-    let others = others.filter(|peer| view.shares_range(**peer));
-    local.acceptors().filter(|witness| view.peers.is_alive(**witness)).chain(others).copied()
+    local.acceptors().filter(|witness| view.peers.is_alive(**witness)).copied()
 }
 
 fn retry_interval(local: &LocalRecord) -> Duration {
@@ -262,15 +282,17 @@ fn withheld_blocks(before: &LocalRecord, record: &OwnershipRecord) -> Vec<Ipv4Ne
 fn choose_witnesses(view: &View<'_>, current: &[PeerId]) -> Vec<PeerId> {
     let View { me, peers, ring, .. } = *view;
     let in_other_ring = |peer| !ring.is_owner(peer) && (ring.remote().claims_space(peer) || view.has_other_range(peer));
-    let is_eligible = |peer| peer != me && peers.is_staying(peer) && !in_other_ring(peer);
-    let new = peers.alive().iter().copied().filter(|peer| is_eligible(*peer) && !current.contains(peer));
+    let is_excluded = |peer| in_other_ring(peer) || peers.is_ephemeral(peer);
+    let is_eligible = |peer| peer != me && peers.is_staying(peer) && !is_excluded(peer);
+    // Until a peer's ranges arrive, it is not known whether it is ephemeral.
+    let new = peers.ranges().keys().copied().filter(|peer| is_eligible(*peer) && !current.contains(peer));
     let mut candidates: Vec<PeerId> = new.filter(|peer| ring.is_owner(*peer) || peers.is_responsive(*peer)).collect();
     // Owners tend to stay longer. The XOR distance spreads the load evenly.
     let distance = |peer: PeerId| u128::from_be_bytes(peer.0) ^ u128::from_be_bytes(me.0);
     candidates.sort_by_key(|peer| (!peers.is_responsive(*peer), !ring.is_owner(*peer), distance(*peer)));
     // Dead witnesses stay until there is a replacement, and draining ones only if no other is alive. A node without
     // witnesses could not check its state after a restart.
-    let current = current.iter().copied().filter(|peer| !peers.is_removed(*peer) && !in_other_ring(*peer));
+    let current = current.iter().copied().filter(|peer| !peers.is_removed(*peer) && !is_excluded(*peer));
     let (good, rest): (Vec<_>, Vec<_>) = current.partition(|peer| is_eligible(*peer) && !peers.is_dead(*peer));
     let (dead, draining): (Vec<_>, Vec<_>) = rest.into_iter().partition(|peer| peers.is_staying(*peer));
     let mut chosen: Vec<PeerId> = good.into_iter().chain(candidates).chain(dead).take(WITNESSES).collect();

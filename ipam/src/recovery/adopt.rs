@@ -29,17 +29,18 @@ pub(super) fn adopt_record(
 ) {
     let (ballot, stored) = (prepare.ballot(), &view.snapshot.parts);
     let local = view.snapshot.deed.clone().unwrap_or_else(|| LocalRecord::initial(view.me));
-    let Some(latest) = later_record(view, prepare, &local) else {
+    let later = later_record(view, prepare, &local);
+    let was_removed = later.is_some_and(|latest| latest.ballot.writer != view.me);
+    if was_removed {
+        out.changes.push(Change::PutDoubts(generation_after_removal(view.snapshot)));
+    }
+    let Some(latest) = later.filter(|latest| !(was_removed && ring_shows_removal(view, latest, &local))) else {
         let record = OwnershipRecord { ballot, write: 1, ..writer.draft(&local.deed, stored, &[]) };
         return store_record(view, record, local.anchors, local.in_transit, out);
     };
     warn!(round = latest.ballot.round, "adopting a later ownership record from this node's witnesses");
-    let (new, receipts) = if latest.ballot.writer == view.me {
-        received_since(view.snapshot, received, latest, &local.deed)
-    } else {
-        out.changes.push(Change::PutDoubts(generation_after_removal(view.snapshot)));
-        Default::default()
-    };
+    let (new, receipts) =
+        if was_removed { Default::default() } else { received_since(view.snapshot, received, latest, &local.deed) };
     let uncommitted = new.keys().copied().collect();
     let mut blocks = blocks_from(view, latest);
     blocks.extend(new);
@@ -56,13 +57,20 @@ pub(super) fn adopt_record(
     store_record(view, record, latest.witnesses.clone(), uncommitted, out);
 }
 
+/// Whether gossip shows all that a remover took, so that the node can keep its own record and yield just that. The
+/// remover's record lacks the blocks that the node received without its witnesses.
+fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord, local: &LocalRecord) -> bool {
+    let is_known = view.peers.removal_ballot(view.me).is_some_and(|ballot| ballot >= removers.ballot);
+    !view.is_strict() && is_known && removers.given.is_empty() && local.deed.given.is_empty()
+}
+
 /// The copy among the promises that overrides the local record, if any.
 pub(super) fn later_record<'a>(
     view: &View<'_>,
     prepare: &'a PreparePhase,
     local: &LocalRecord,
 ) -> Option<&'a OwnershipRecord> {
-    // A majority without the witnesses may return a removal from which this node recovered long ago.
+    // Stand-ins for the witnesses may return a removal from which this node recovered long ago.
     let is_current = view.is_strict() || prepare.has_quorum(view.peers.removed());
     prepare.latest().filter(|remote| {
         // A different value of the same rank was written by a lost incarnation.

@@ -19,10 +19,9 @@ use meshwork_wire::{Incarnation, PeerId};
 
 use crate::effect::Decision;
 use crate::message::Promise;
-use crate::ownership::majority::Voters;
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, is_plausible_round};
-use crate::ownership::writer::{RecordWriter, uses_majority};
+use crate::ownership::writer::RecordWriter;
 use crate::peers::{DISCOVERY_TIMEOUT, list_peers};
 use crate::recovery::adopt::{adopt_record, later_record};
 use crate::recovery::backoff::ReminderBackoff;
@@ -43,14 +42,19 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RecoveryMode {
-    /// After [`RECOVERY_TIMEOUT`] it leases from its stored blocks, and a majority of all nodes stands in for the
-    /// witnesses. Addresses can be duplicated after a disk rollback or the return of a removed node.
+    /// After [`RECOVERY_TIMEOUT`] it leases from its stored blocks, and the nodes that it reaches stand in for the
+    /// witnesses. Addresses can be duplicated after a disk rollback, the return of a removed node, or the removal of a
+    /// donor whose recipient is out of the remover's reach.
     Available,
     /// It waits for them.
     Strict,
 }
 
-const FIRST_INCARNATION: Incarnation = Incarnation(1);
+/// How long after the first promise the reachable nodes may stand in for the witnesses. When a partition heals, the
+/// witnesses become reachable within this time.
+const STAND_IN_DELAY: Duration = Duration::from_secs(2);
+
+pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 /// Limit on peers that are queried because they report a later write of the local record.
 const MAX_REMINDERS: usize = 8;
@@ -80,6 +84,8 @@ struct Attempt {
     started: Instant,
     /// Whether a sync with a peer has completed since `started`.
     synced: bool,
+    /// Since when a reachable node of this range has promised.
+    answered_at: Option<Instant>,
     /// Whether the operator has declared the disk current.
     trusted: bool,
     /// Whether the records stored for peers have been marked as possibly stale.
@@ -151,6 +157,7 @@ impl Recovery {
                 prepare,
                 started: view.now,
                 synced: false,
+                answered_at: None,
                 trusted: false,
                 marked_stale: false,
                 reminded_by: BTreeMap::new(),
@@ -248,9 +255,7 @@ impl Recovery {
 
     /// Handles a higher ballot for the local record, which means that this node was removed or duplicated.
     pub(crate) fn on_preempted(&mut self, view: &View<'_>, from: PeerId, promised: Ballot) {
-        let applies = |local: &LocalRecord| {
-            local.deed.ballot < promised && (local.has_acceptor(from) || uses_majority(view, local))
-        };
+        let applies = |local: &LocalRecord| local.deed.ballot < promised && local.has_acceptor(from);
         match &mut self.attempt {
             _ if !is_plausible_round(promised.round, view.snapshot.round()) => {}
             Some(attempt) if !attempt.written => attempt.prepare.on_preempted(from, promised),
@@ -262,6 +267,8 @@ impl Recovery {
     /// Takes the next step. Returns whether a recovery completed.
     pub(crate) fn advance(&mut self, view: &View<'_>, writer: &RecordWriter, out: &mut Decision) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
+        let is_answered = view.reachable_in_range().any(|peer| attempt.prepare.has_promise(peer));
+        attempt.answered_at = is_answered.then(|| attempt.answered_at.unwrap_or(view.now));
         if !std::mem::replace(&mut attempt.marked_stale, true) && !view.snapshot.wards.is_empty() {
             out.changes.push(Change::PutDoubts(view.snapshot.doubts.saturating_add(1)));
         } else if let Some(higher) = attempt.prepare.preempted() {
@@ -296,7 +303,11 @@ impl Recovery {
         let attempt = self.attempt.as_ref()?;
         let reminders = attempt.reminded_by.values().map(|since| *since + REMINDER_TIMEOUT);
         let timeout = (!view.is_strict()).then_some(attempt.started + RECOVERY_TIMEOUT);
-        let deadlines = reminders.chain(timeout).chain([attempt.started + DISCOVERY_TIMEOUT, view.peers.stable_at()]);
+        let stand_ins = attempt.answered_at.into_iter().flat_map(|at| [at + STAND_IN_DELAY, at + RECOVERY_TIMEOUT]);
+        let deadlines = reminders
+            .chain(timeout)
+            .chain(stand_ins)
+            .chain([attempt.started + DISCOVERY_TIMEOUT, view.peers.stable_at()]);
         let retry = attempt.prepare.poll_timeout(view.now).filter(|_| !attempt.written);
         deadlines.filter(|deadline| *deadline > view.now).chain(retry).min()
     }
@@ -312,8 +323,8 @@ impl Recovery {
             None if self.may_lease(view) => "this node's address blocks are unconfirmed; waiting for peers".to_owned(),
             None => "waiting for peers to confirm this node's address blocks".to_owned(),
             Some(names) if self.may_lease(view) => format!(
-                "this node's address blocks are unconfirmed because {names} cannot be reached; it leases from them \
-                 but transfers none; restore those peers, or run `meshctl ipam trust` if they are lost"
+                "this node's address blocks are unconfirmed because {names} cannot be reached; it leases from them, and \
+                 confirms them with the first node of its range that it reaches"
             ),
             Some(names) if !view.is_strict() && !attempt.has_timed_out(view) => {
                 format!("waiting up to 10 s for {names} to confirm this node's address blocks")
@@ -342,12 +353,11 @@ impl Attempt {
         !self.written && (view.peers.is_removed(view.me) || view.snapshot.deed.as_ref().is_some_and(is_overridden))
     }
 
-    /// Whether a majority of all nodes stands in for the witnesses. Reachable witnesses must be among them.
-    fn has_majority(&self, view: &View<'_>) -> bool {
-        let is_awaited = |node: &PeerId| view.peers.is_alive(*node) && !self.prepare.has_promise(*node);
-        self.has_timed_out(view)
-            && !self.prepare.replicas().iter().any(is_awaited)
-            && Voters::new(view).more_than_half(|node| node == view.me || self.prepare.has_promise(node))
+    /// Whether the reachable nodes stand in for the witnesses. Silent ones are waited for only so long.
+    fn has_stand_ins(&self, view: &View<'_>) -> bool {
+        let have_all_promised = view.reachable_in_range().all(|peer| self.prepare.has_promise(peer));
+        let delay = if have_all_promised { STAND_IN_DELAY } else { RECOVERY_TIMEOUT };
+        self.has_timed_out(view) && self.answered_at.is_some_and(|at| view.now >= at + delay)
     }
 
     /// Peers that sent a reminder and still have time to send their promise.
@@ -375,7 +385,7 @@ impl Attempt {
         // A node without witnesses must not wait forever for peers that gossip reaches but messages do not.
         let has_searched = || view.snapshot.is_witnessed() || is_overdue || self.prepare.is_in_sync_with(view, alive);
         let has_quorum = || {
-            self.prepare.has_quorum(view.peers.removed()) || self.prepare.is_unanimous(view) || self.has_majority(view)
+            self.prepare.has_quorum(view.peers.removed()) || self.prepare.is_unanimous(view) || self.has_stand_ins(view)
         };
         self.trusted || (is_synced && has_searched() && has_quorum() && self.awaited(view.now).next().is_none())
     }

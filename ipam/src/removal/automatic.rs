@@ -1,6 +1,7 @@
-//! Selects peers to remove without an operator: those that drained and stopped, and optionally those that stay dead.
+//! Selects peers to remove without an operator: those that drained and stopped, silent ephemeral ones, and optionally
+//! all that stay dead. Only permanent nodes remove, so that the removal and the reclaimed blocks outlast the workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use meshwork_wire::PeerId;
@@ -14,7 +15,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drained peer must be unreachable. It owns nothing, so it loses nothing if it was only restarting.
 const DEPARTURE_DELAY: Duration = Duration::from_secs(2);
 
-/// Extra delay per reachable node of this range with a lower ID, so that removers rarely compete.
+/// Extra delay per reachable permanent node of this range with a lower ID, so that removers rarely compete.
 const STAGGER: Duration = Duration::from_secs(3);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -45,7 +46,8 @@ impl AutoRemoval {
     }
 
     pub(crate) fn on_members(&mut self, view: &View<'_>) {
-        if self.timeout.is_some() || !view.is_strict() {
+        let has_work = self.timeout.is_some() || !view.is_strict() || !view.peers.ephemeral().is_empty();
+        if has_work && !view.peers.is_ephemeral(view.me) {
             self.scan_at.get_or_insert(view.now + SCAN_INTERVAL);
         }
     }
@@ -56,15 +58,16 @@ impl AutoRemoval {
 
     /// Why unreachable peers are not removed although a timeout is set, if that is so.
     pub(crate) fn stall_reason(&self, view: &View<'_>) -> Option<&'static str> {
-        let voters = self.timeout.map(|_| Voters::new(view))?;
         let is_dead = |peer| {
             peer != view.me
                 && !view.peers.is_reachable(peer)
                 && matches!(self.trigger(view, peer), Some((Trigger::Dead, _)))
         };
-        (!is_in_majority(view, &voters) && voters.iter().any(is_dead)).then_some(
+        let has_dead_ephemeral = view.peers.ephemeral().keys().copied().any(is_dead);
+        let voters = (self.timeout.is_some() || has_dead_ephemeral).then(|| Voters::new(view))?;
+        (!is_in_majority(view, &voters) && (has_dead_ephemeral || voters.iter().any(is_dead))).then_some(
             "automatic removal of dead peers is suspended until this node is confirmed and reaches more than half of the \
-             nodes; restore them, or run `meshctl peer remove`",
+             permanent nodes; restore them, or run `meshctl peer remove`",
         )
     }
 
@@ -81,9 +84,10 @@ impl AutoRemoval {
         let voters = Voters::new(view);
         self.majority_since = is_in_majority(view, &voters).then(|| self.majority_since.unwrap_or(view.now));
         self.retry_at.retain(|_, at| view.now < *at);
-        let stagger =
-            STAGGER * view.peers.alive().range(..view.me).filter(|peer| view.shares_range(**peer)).count() as u32;
-        for (peer, absent) in voters.iter().filter_map(|peer| Some((peer, view.absent_since(peer)?))) {
+        let earlier = view.reachable_in_range().filter(|peer| *peer < view.me && !view.peers.is_ephemeral(*peer));
+        let stagger = STAGGER * earlier.count() as u32;
+        let peers: BTreeSet<PeerId> = voters.iter().chain(view.peers.ephemeral().keys().copied()).collect();
+        for (peer, absent) in peers.into_iter().filter_map(|peer| Some((peer, view.absent_since(peer)?))) {
             let Some((trigger, delay)) = self.trigger(view, peer) else { continue };
             self.scan_at = Some(view.now + SCAN_INTERVAL);
             let since = match trigger {
@@ -108,7 +112,10 @@ impl AutoRemoval {
             Some(member) if !view.is_strict() => {
                 Some((Trigger::Departed { round: member.deed.round }, DEPARTURE_DELAY))
             }
-            _ => Some((Trigger::Dead, self.timeout?)),
+            _ => {
+                let announced = view.peers.ephemeral().get(&peer).map(|timeout| DEAD_AFTER.max(*timeout));
+                Some((Trigger::Dead, announced.or(self.timeout)?))
+            }
         }
     }
 }

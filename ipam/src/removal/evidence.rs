@@ -25,12 +25,16 @@ pub(super) fn witnesses_suffice(view: &View<'_>, peer: PeerId, prepare: &Prepare
 pub(super) fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
     // The record may be the only remaining trace of the peer's blocks.
     let owns_blocks = prepare.latest().is_some_and(|record| !record.owned.is_empty()) || view.ring.is_owner(peer);
-    prepare.has_reliable_witness() || view.peers.is_removed(peer) || !owns_blocks
+    prepare.has_reliable_witness() || view.peers.is_removed(peer) || view.peers.is_ephemeral(peer) || !owns_blocks
 }
 
-/// Whether the promises cover the writes that a majority committed in place of the witnesses.
-pub(super) fn covers_majority_writes(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
-    view.is_strict() || Voters::of_owner(view, peer, prepare).at_least_half(|node| prepare.has_promise(node))
+/// Whether the promises reveal the transfers that the peer made without its witnesses, as far as that is possible: every
+/// reachable node has reported its blocks, and they are not the smaller side of a partition.
+pub(super) fn covers_unwitnessed_writes(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+    let reachable = || view.all_nodes_except(peer).into_iter().filter(|node| view.peers.is_reachable(*node)).collect();
+    view.is_strict()
+        || (Voters::of_owner(view, peer, prepare).at_least_half(|node| prepare.has_promise(node))
+            && prepare.is_in_sync_with(view, &reachable()))
 }
 
 pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
@@ -52,9 +56,14 @@ pub(super) fn confirms(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, tr
         Trigger::Dead => {
             // A node that never admitted the peer may have joined a minority, and mistake other newcomers for voters.
             let knows_voters = view.peers.voter_table().get(peer).admitted.is_some();
+            let has_met = view.peers.roster().any(|known| *known == peer);
             let has_its_majority =
                 || Voters::of_owner(view, peer, prepare).more_than_half(|node| prepare.has_promise(node));
-            has_majority(view, prepare) && (knows_voters || has_its_majority() || prepare.is_unanimous(view))
+            let is_informed = || match view.peers.is_ephemeral(peer) {
+                true => has_met || prepare.is_unanimous(view),
+                false => knows_voters || has_its_majority() || (has_met && prepare.is_unanimous(view)),
+            };
+            has_majority(view, prepare) && is_informed()
         }
     }
 }

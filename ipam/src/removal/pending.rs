@@ -15,7 +15,7 @@ use crate::ownership::record::{Ballot, OwnershipRecord, Transfer};
 use crate::peers::{Peers, list_peers};
 use crate::removal::automatic::Trigger;
 use crate::removal::evidence::{
-    confirms, covers_majority_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
+    confirms, covers_unwitnessed_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
 };
 use crate::removal::write::{CommittedWrite, Evidence, WritePhase};
 use crate::snapshot::Change;
@@ -36,7 +36,7 @@ const CONTENTION_BACKOFF: Duration = Duration::from_secs(3);
 /// How long to keep sending the final write to former witnesses.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Limit on stored and published removals. Only settled ones are evicted.
+/// Limit on stored and published removals. Only settled ones and those of ephemeral peers are evicted.
 const MAX_REMOVALS: usize = 256;
 
 /// The result of one step of a removal.
@@ -255,7 +255,7 @@ impl PendingRemoval {
         // A repeated removal looks for blocks that the witnesses did not know of.
         let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
         let is_justified = self.trigger.is_none_or(|trigger| confirms(view, peer, prepare, trigger));
-        let evidence = if has_quorum && is_justified && covers_majority_writes(view, peer, prepare) {
+        let evidence = if has_quorum && is_justified && covers_unwitnessed_writes(view, peer, prepare) {
             Evidence::Quorum
         } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
             self.restart();
@@ -272,13 +272,13 @@ impl PendingRemoval {
         } else {
             // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
             let is_supported = || match self.trigger {
-                Some(Trigger::Departed { .. }) => lacks_only_departed(view, prepare),
+                Some(Trigger::Departed { .. }) => view.peers.is_ephemeral(peer) || lacks_only_departed(view, prepare),
                 Some(Trigger::Dead) | None => {
                     has_quorum || (!view.has_other_range(peer) && has_majority(view, prepare))
                 }
             };
             let is_stuck = view.now >= self.started + DEFERRAL_TIMEOUT
-                && prepare.missing().iter().any(|node| !view.peers.is_reachable(*node));
+                && (has_quorum || prepare.missing().iter().any(|node| !view.peers.is_reachable(*node)));
             let may_defer = !view.is_strict() && !view.peers.is_alive(peer) && !view.peers.is_removed(peer);
             if self.is_requested && is_stuck && may_defer && is_supported() {
                 store_removal(view, peer, prepare.ballot().round, out);
@@ -380,7 +380,11 @@ fn shows_return(view: &View<'_>, peer: PeerId, ballot: Ballot) -> bool {
 fn store_removal(view: &View<'_>, peer: PeerId, round: u32, out: &mut Decision) {
     let stored = &view.snapshot.removals;
     if stored.len() >= MAX_REMOVALS {
-        let evicted = stored.iter().find(|(other, removal)| removal.settled && !view.ring.is_owner(**other));
+        let evictable = stored.iter().filter(|(other, removal)| {
+            (removal.settled || view.peers.is_ephemeral(**other)) && !view.ring.is_owner(**other)
+        });
+        // A peer that gossip still has would count as dead again.
+        let evicted = evictable.min_by_key(|(other, _)| view.peers.get(**other).is_some());
         out.changes.extend(evicted.map(|(other, _)| Change::DropRemoval(*other)));
     }
     out.changes.push(Change::PutRemoval(peer, RemovalRecord { round, settled: false }));

@@ -18,8 +18,9 @@ const RECLAIM_EPOCHS: u32 = 2;
 pub(super) fn first_write(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, has_quorum: bool) -> OwnershipRecord {
     let ballot = prepare.ballot();
     let latest = prepare.latest().cloned().unwrap_or_else(|| OwnershipRecord::empty(ballot));
-    // A quorum knows every transfer. Without one, only the recipient may know.
-    let uncommitted = view.ring.remote().uncommitted(prepare.unpublished().filter(|_| !has_quorum));
+    // A strict quorum knows every transfer. Otherwise, only the recipient may know.
+    let uncommitted =
+        view.ring.remote().uncommitted(prepare.unpublished().filter(|_| !(has_quorum && view.is_strict())));
     // Gossip may be stale, so it is used only if the record may be incomplete.
     let has_ring = latest.ring != RingId::default();
     let published = if has_quorum && has_ring { Vec::new() } else { published_blocks(view, peer, has_quorum) };

@@ -49,6 +49,7 @@ struct Cache {
     other_ranges: OnceCell<Arc<Ownership>>,
     conflict: OnceCell<Option<String>>,
     rejected: OnceCell<(usize, usize)>,
+    stranded: OnceCell<u64>,
 }
 
 impl RingState {
@@ -194,6 +195,11 @@ impl RingState {
     /// Caches the description of a conflict until the ring or the members change.
     pub(crate) fn cached_conflict(&self, describe: impl FnOnce() -> Option<String>) -> Option<String> {
         self.cache.conflict.get_or_init(describe).clone()
+    }
+
+    /// Caches the number of unreachable peers' addresses in the same way.
+    pub(crate) fn cached_stranded(&self, count: impl FnOnce() -> u64) -> u64 {
+        *self.cache.stranded.get_or_init(count)
     }
 }
 

@@ -99,7 +99,9 @@ impl RemoteEntries {
         };
         let origin = PeerEntries { entries: parts.into_iter().map(validate).collect() };
         let changed = self.merge(&origin);
-        self.origins.insert(writer, origin);
+        if !origin.entries.is_empty() {
+            self.origins.insert(writer, origin);
+        }
         changed
     }
 

@@ -10,22 +10,27 @@ use crate::alloc::constraints::{goal_of, remote_claim};
 use crate::alloc::lease::{LeaseError, LeaseRequest};
 use crate::bootstrap::Bootstrap;
 use crate::effect::LeaveError;
+use crate::message::Denial;
 use crate::ownership::writer::missing_witnesses;
 use crate::peers::list_peers;
 use crate::recovery::Recovery;
+use crate::ring::prefix::size;
 use crate::ring::ranges::{is_join_blocked, range_mismatch_reason};
 use crate::ring::select::conflicting_rings;
-use crate::status::shortage::{fragmented_reason, oversized_reason, shortage_error};
+use crate::status::shortage::{fragmented_reason, oversized_reason, shortage_error, stranded_reason};
 use crate::transfer::donor::Donor;
 use crate::transfer::request::{Goal, Requester};
 use crate::view::View;
+
+/// The status warns once the reachable nodes own less than the range divided by this.
+const LOW_SPACE_DIVISOR: u64 = 64;
 
 /// Whether the node can lease addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatusState {
     /// It has free addresses or can request them. A full range must not block a rolling update.
     Ready,
-    /// It has no ring or blocks yet, or has no free address and cannot accept blocks.
+    /// It has no ring or blocks yet, or has no free address and cannot obtain blocks without an operator.
     Waiting,
     /// It will create the ring on first use.
     Seeding,
@@ -148,16 +153,33 @@ impl<'a> Diagnostics<'a> {
         }
         match (view.space.has_unreserved4(1), fragmented_reason(view.snapshot).or_else(|| witness_reason(view))) {
             (false, Some(reason)) => (StatusState::Waiting, format!("this node has no free address; {reason}")),
+            (false, None) if self.is_starved(view) => (StatusState::Waiting, self.shortage(view, None).to_string()),
             (false, None) => (
                 StatusState::Ready,
                 format!("the next pod has to wait for a block transfer; {}", self.shortage(view, None)),
             ),
+            (true, None) if let Some(warning) = low_space_warning(view) => (StatusState::Ready, warning),
             (true, note) => {
                 let note = note.or_else(|| prefix6_note(view)).map(|note| format!("; {note}"));
                 (StatusState::Ready, format!("this node has free addresses{}", note.unwrap_or_default()))
             }
         }
     }
+
+    /// Whether the reachable peers have no space either, while dead ones own some.
+    fn is_starved(&self, view: &View<'_>) -> bool {
+        let replies = self.requester.replies(None);
+        let has_no_donor = || !view.reachable_in_range().any(|peer| view.ring.is_owner(peer));
+        (!replies.is_empty() || has_no_donor())
+            && replies.values().all(|reply| *reply == Some(Denial::NoSpace))
+            && view.unreachable_owners().any(|(owner, _)| view.peers.is_dead(owner))
+    }
+}
+
+fn low_space_warning(view: &View<'_>) -> Option<String> {
+    let range = view.config.range4;
+    let is_low = !view.is_strict() && size(range).saturating_sub(view.stranded()) < size(range) / LOW_SPACE_DIVISOR;
+    Some(format!("warning: {}", is_low.then(|| stranded_reason(view, range))??))
 }
 
 fn witness_reason(view: &View<'_>) -> Option<String> {

@@ -1,12 +1,20 @@
 //! Explains why a node with a ring obtains no more addresses.
 
+use std::cmp::Reverse;
+
+use ipnet::Ipv4Net;
 use meshwork_wire::PeerId;
 
 use crate::alloc::lease::LeaseError;
 use crate::message::Denial;
+use crate::peers::list_peers;
+use crate::ring::prefix::size;
 use crate::snapshot::Snapshot;
 use crate::transfer::request::{Goal, Replies};
 use crate::view::View;
+
+/// Limit on the owners in one message. `meshctl ipam` lists all.
+const MAX_NAMED_OWNERS: usize = 3;
 
 /// The error for a goal that peers did not satisfy.
 pub(super) fn shortage_error(view: &View<'_>, goal: Goal, replies: &Replies) -> LeaseError {
@@ -27,12 +35,32 @@ pub(super) fn shortage_error(view: &View<'_>, goal: Goal, replies: &Replies) -> 
         }
         _ => "its other owners are unreachable".to_owned(),
     };
+    let reason =
+        stranded_reason(view, prefix).map_or_else(|| reason.clone(), |stranded| format!("{reason}; {stranded}"));
     let all_replied = owners.iter().all(|owner| replies.contains_key(owner));
     if all_replied && replies.values().all(|reply| *reply == Some(Denial::NoSpace)) {
         LeaseError::RangeExhausted { range, reason }
     } else {
         LeaseError::NoSpace { range, reason }
     }
+}
+
+/// Names the unreachable owners of a prefix, the largest first.
+pub(super) fn stranded_reason(view: &View<'_>, prefix: Ipv4Net) -> Option<String> {
+    let mut owners = Vec::from_iter(view.ring.owned_within(prefix));
+    owners.retain(|(owner, _)| !view.peers.is_reachable(*owner));
+    owners.sort_by_key(|(_, owned)| Reverse(*owned));
+    let names = list_peers(owners.iter().take(MAX_NAMED_OWNERS).map(|(owner, _)| *owner))?;
+    let more = match owners.len().saturating_sub(MAX_NAMED_OWNERS) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(format!(
+        "{} of {} addresses are stranded on unreachable peers ({names}{more}); restore them, or reclaim the addresses \
+         with `meshctl peer remove`",
+        owners.iter().map(|(_, owned)| owned).sum::<u64>(),
+        size(prefix),
+    ))
 }
 
 /// Reports that the node has too many blocks to accept more.

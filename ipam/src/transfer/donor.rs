@@ -1,5 +1,6 @@
 //! Serves peers' block requests. A transfer is committed before it is offered.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -16,6 +17,7 @@ use crate::ring::blocks::{keep_pieces, next_version, sign_entry};
 use crate::ring::prefix::{size, span, without};
 use crate::snapshot::{BlockState, Change};
 use crate::transfer::backoff::RefusalBackoff;
+use crate::transfer::request::first_request_log2;
 use crate::transfer::split::{FreeBlock, block_for_request};
 use crate::view::View;
 
@@ -52,15 +54,33 @@ impl Donor {
         self.backoff.poll_timeout(now)
     }
 
-    /// The recipient for unsolicited blocks: the eligible peer with the least space, which balances ownership.
+    /// The peers that accept unsolicited blocks, with the number of addresses that each owns.
+    pub(crate) fn recipients(&self, view: &View<'_>) -> BTreeMap<PeerId, u64> {
+        let accepts = |peer: &PeerId| view.peers.is_staying(*peer) && !self.backoff.is_paused(*peer, view.now);
+        let mut peers: BTreeMap<PeerId, (usize, u64)> =
+            view.reachable_in_range().filter(accepts).map(|peer| (peer, (0, 0))).collect();
+        for (prefix, order) in view.ring.merged().iter() {
+            peers
+                .entry(order.peer)
+                .and_modify(|(blocks, owned)| (*blocks, *owned) = (*blocks + 1, *owned + size(prefix)));
+        }
+        let with_room = peers.into_iter().filter(|(_, (blocks, _))| *blocks < MAX_ACCEPTED_BLOCKS);
+        with_room.map(|(peer, (_, owned))| (peer, owned)).collect()
+    }
+
+    /// The recipient for a departing node's blocks: the permanent peer with the least space, which balances ownership.
     /// `upgraded` excludes older releases; see [`View::needs_upgraded_owner`].
     pub(crate) fn best_recipient(&self, view: &View<'_>, upgraded: bool) -> Option<PeerId> {
-        let alive = view.peers.alive().iter().copied();
-        let eligible = alive.filter(|peer| !upgraded || view.peers.accepts_small_blocks(*peer)).filter(|peer| {
-            let accepts = view.peers.is_staying(*peer) && !self.backoff.is_paused(*peer, view.now);
-            accepts && view.shares_range(*peer) && view.ring.blocks_of(*peer).count() < MAX_ACCEPTED_BLOCKS
-        });
-        eligible.min_by_key(|peer| view.ring.blocks_of(*peer).map(size).sum::<u64>())
+        let mut eligible = self.recipients(view);
+        eligible.retain(|peer, _| !upgraded || view.peers.accepts_small_blocks(*peer));
+        if view.peers.is_ephemeral(view.me) {
+            // The next newcomer asks this peer and reuses the block, so turnover does not fragment the ring.
+            let free = |peer| view.peers.get(peer).and_then(|member| member.free?.log2);
+            return eligible
+                .into_keys()
+                .min_by_key(|peer| (view.peers.is_ephemeral(*peer), Reverse((free(*peer), *peer))));
+        }
+        eligible.into_iter().min_by_key(|(peer, owned)| (view.peers.is_ephemeral(*peer), *owned)).map(|(peer, _)| peer)
     }
 
     /// Answers requests, up to the first new transfer.
@@ -110,6 +130,7 @@ fn grant(
     if wanted.within.is_some_and(|within| within.prefix_len() == 32 && !view.ring.owns(within.addr().into())) {
         return Err(Denial::NotReady);
     }
+    let wanted = &BlockRequest { want_log2: wanted.want_log2.min(max_first_log2(view, peer, wanted)), ..*wanted };
     let suits = |block: &FreeBlock| view.peers.accepts_small_blocks(peer) || !view.needs_upgraded_owner(block.prefix);
     let block = block_for_request(view, peer, wanted).filter(suits).ok_or(Denial::NoSpace)?;
     // A joiner without a ring asks blindly. Once gossip arrives, it can find an owner with a full-sized block.
@@ -119,6 +140,14 @@ fn grant(
     }
     donate(view, (peer, round.unwrap_or(0)), request, block, out);
     Ok(())
+}
+
+/// The limit on a newcomer's first block. It shrinks as dead owners strand the range, so that the rest lasts.
+fn max_first_log2(view: &View<'_>, peer: PeerId, wanted: &BlockRequest) -> u8 {
+    if view.is_strict() || wanted.within.is_some() || view.ring.is_owner(peer) {
+        return u8::MAX;
+    }
+    first_request_log2(size(view.config.range4).saturating_sub(view.stranded()).next_power_of_two().ilog2() as u8)
 }
 
 /// Whether a request comes from a rolled-back disk or an earlier incarnation.

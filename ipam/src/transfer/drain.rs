@@ -87,6 +87,7 @@ fn next_transfer(view: &View<'_>, donor: &Donor) -> Option<(FreeBlock, PeerId)> 
 /// peer would lack the quorum to replace them.
 fn awaits_replacement(view: &View<'_>) -> bool {
     let staying = || view.peers.alive().iter().copied().filter(|peer| view.peers.is_staying(*peer));
-    let has_alternative = |peer| staying().any(|other| other != peer && view.ring.is_owner(other));
+    let has_alternative =
+        |peer| staying().any(|other| other != peer && view.ring.is_owner(other) && !view.peers.is_ephemeral(other));
     staying().any(|peer| view.peers.is_witnessed_here(peer) && has_alternative(peer))
 }

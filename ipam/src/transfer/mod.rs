@@ -11,6 +11,7 @@ pub(crate) mod drain;
 pub(crate) mod recipient;
 pub(crate) mod request;
 mod split;
+pub(crate) mod spread;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

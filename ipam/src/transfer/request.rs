@@ -193,11 +193,16 @@ fn goals(view: &View<'_>, waiting: impl Iterator<Item = Goal>) -> BTreeMap<Goal,
     goals
 }
 
+/// The size of a node's first block out of 2 to this power addresses.
+pub(super) fn first_request_log2(space_log2: u8) -> u8 {
+    space_log2.saturating_sub(FIRST_SHARE_LOG2).max(MIN_REQUEST_LOG2)
+}
+
 /// The request size, chosen so that each transfer doubles the owned space.
 fn request_log2(view: &View<'_>, goal: Goal) -> u8 {
     let range_log2 = 32 - view.config.range4.prefix_len();
     let (first, owned) = match goal {
-        None => (range_log2.saturating_sub(FIRST_SHARE_LOG2).max(MIN_REQUEST_LOG2), view.ring.owned()),
+        None => (first_request_log2(range_log2), view.ring.owned()),
         Some(within) => (MIN_REQUEST_LOG2, view.ring.owned_within(within).get(&view.me).copied().unwrap_or_default()),
     };
     first.max(owned.checked_ilog2().map_or(0, |log2| log2 as u8)).min(range_log2)
@@ -207,7 +212,9 @@ fn next_donor(view: &View<'_>, goal: Goal, asked: &Replies) -> Option<PeerId> {
     let owned = view.ring.owned_within(goal.unwrap_or(view.config.range4));
     let candidates = view.peers.alive().iter().copied().filter(|peer| {
         let may_own = !view.ring.exists() || owned.contains_key(peer);
-        may_own && !asked.contains_key(peer) && view.shares_range(*peer) && *peer != view.me
+        // An ephemeral node has only scraps to give, and is the best choice merely while other owners are unknown.
+        let is_premature = view.peers.is_ephemeral(*peer) && !view.peers.is_synced();
+        may_own && !is_premature && !asked.contains_key(peer) && view.shares_range(*peer) && *peer != view.me
     });
     // The free-space hint says nothing about a specific prefix.
     let hint = |peer| view.peers.get(peer).and_then(|member| member.free).filter(|_| goal.is_none());

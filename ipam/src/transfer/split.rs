@@ -56,6 +56,16 @@ pub(super) fn drainable_blocks(view: &View<'_>) -> Vec<FreeBlock> {
     blocks
 }
 
+/// The highest free block outside pools that has 2 to the power `log2` addresses, or the largest one if all are smaller.
+/// Reclaimed addresses are included, because a remover may hold little else.
+pub(super) fn surplus_block(view: &View<'_>, log2: u8) -> Option<FreeBlock> {
+    let blocks = free_blocks(view, Scope::Common, Usage::Reclaimed);
+    let length = (32 - log2).min(view.config.max_prefix_len()).max(largest(&blocks)?.prefix.prefix_len());
+    let best = blocks.iter().filter(|block| block.prefix.prefix_len() <= length).max_by_key(|block| block.prefix)?;
+    let prefix = prefix_at(span(best.prefix).1, length).trunc();
+    (may_split(view) || prefix == best.parent).then_some(FreeBlock { prefix, ..*best })
+}
+
 /// A block outside pools. Fresh addresses are used first, and reclaimed ones last.
 fn common_block(view: &View<'_>, wanted_len: u8) -> Option<FreeBlock> {
     let pick = |usage| split(view, &free_blocks(view, Scope::Common, usage), wanted_len);

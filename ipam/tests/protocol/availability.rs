@@ -1,4 +1,4 @@
-//! Recovery without an operator: unconfirmed leases, majorities in place of witnesses, and automatic removal.
+//! Recovery without an operator: unconfirmed leases, stand-ins for witnesses, and automatic removal.
 
 use std::time::Duration;
 
@@ -76,17 +76,19 @@ fn a_lone_node_leases_after_ten_seconds_unless_recovery_is_strict() {
         let status = world.ipam(0).status();
         assert_eq!(status.state == StatusState::Ready && status.reason.starts_with("warning"), !settings.is_strict());
 
-        let joiner = world.join();
-        world.run_for(40);
-        assert_eq!(owned(&world, &[joiner]), 0, "an unconfirmed node transfers nothing");
         assert!(!world.ipam(0).is_resumable());
+
+        let joiner = world.join();
+        world.run_for(if settings.is_strict() { 40 } else { 8 });
+        assert_eq!(leases_at_once(&mut world, joiner), !settings.is_strict());
+        assert_eq!(world.ipam(0).is_resumable(), !settings.is_strict());
         world.converge();
         assert!(owned(&world, &[joiner]) > 0 && !world.ipam(0).status().reason.contains("warning"));
         world.assert_invariants();
     }
 }
 
-/// The lost nodes are witnesses of the node that owns most of the range.
+/// The lost nodes are witnesses of the seed.
 #[test]
 fn a_majority_transfers_joins_replaces_witnesses_and_removes() {
     for (nodes, reboots) in (3..=7).flat_map(|nodes| [(nodes, false), (nodes, true)]) {
@@ -287,11 +289,11 @@ fn a_removed_or_rolled_back_node_loses_its_unconfirmed_leases_at_first_contact()
         world.start(1);
         world.run_for(11);
         assert!(leases_at_once(&mut world, 1));
-        // Two of five nodes cannot confirm anything.
         world.partition(0, 1);
         world.run_for(20);
         assert_eq!(world.ipam(1).quarantined().count(), 1);
-        assert!(!leases_at_once(&mut world, 1));
+        assert!(leases_at_once(&mut world, 1));
+        assert_eq!(world.ipam(1).quarantined().count(), 1, "the new lease is from a new block");
         world.converge();
         world.check_liveness();
         world.assert_invariants();

@@ -16,5 +16,6 @@ mod lossless;
 mod mesh;
 mod model;
 mod removals;
+mod turnover;
 mod uncommitted;
 mod voters;

@@ -6,7 +6,7 @@
 use crate::mesh::bugs::Bug;
 use crate::mesh::random::{schedules, seed};
 use crate::mesh::scenarios::{autoscaling, outage, scenario, turnover};
-use crate::mesh::schedule::{FaultModel, Schedule};
+use crate::mesh::schedule::{Action, FaultModel, Schedule, Step};
 use crate::mesh::shrink::{report, run, run_all, run_generated};
 use crate::mesh::{Settings, Stats};
 
@@ -61,6 +61,18 @@ fn newcomers_let_no_side_without_a_majority_remove_running_nodes() {
 #[test]
 fn a_majority_removes_the_dead_after_earlier_removals_are_forgotten() {
     run_generated(schedules().div_ceil(10), turnover);
+}
+
+/// Two ephemeral nodes join at the start. Silence removes them even while they run, which allows duplicates in their blocks.
+#[test]
+fn ephemeral_nodes_endanger_only_their_own_blocks() {
+    let stats = run_generated(schedules().div_ceil(10), |seed| {
+        let mut schedule = Schedule::generate(FaultModel::Safe, seed, 500);
+        let workers = schedule.inits.drain(schedule.inits.len().saturating_sub(2).max(1)..).count();
+        schedule.steps.splice(..0, vec![Step { action: Action::JoinEphemeral(0), seed }; workers]);
+        Schedule { settings: Settings::AVAILABLE, ..schedule }
+    });
+    assert!(stats.transfers > 0 && stats.granted > 0, "{stats:?}");
 }
 
 #[test]

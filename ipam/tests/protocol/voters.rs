@@ -58,8 +58,10 @@ fn a_newcomer_that_arrives_as_a_partition_begins_is_no_voter() {
     world.detection_delay = Duration::from_secs(4);
     far.iter().for_each(|node| world.partition(*node, 1));
     let newcomer = join(&mut world, 0);
-    claim(&mut world, newcomer);
-    assert_eq!(owned(&world, &[newcomer]), 0);
+    let is_voter = |world: &World| world.nodes[0].voters.contains_key(&world.id(newcomer));
+    assert!(!is_voter(&world));
+    world.converge();
+    assert!(is_voter(&world));
 }
 
 /// Of seven nodes, the minority has the witnesses to give blocks to its newcomers.

@@ -38,6 +38,7 @@ impl World {
                 }
             }
             Action::Join(node) => drop(self.add(Init::Join, self.range, self.nodes[node].side)),
+            Action::JoinEphemeral(node) => drop(self.add_ephemeral(self.nodes[node].side)),
             Action::Destroy(node) => self.destroy(node),
             Action::ExpectMember(node) => {
                 if self.nodes[node].may_be_removed {

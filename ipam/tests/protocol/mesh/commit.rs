@@ -1,6 +1,6 @@
 //! The daemon's decide, commit, apply and perform loop, with injected failures.
 
-use meshwork_ipam::{BlockState, Change, Decision, Effect, Input, Ipam, Lease, OwnershipRecord};
+use meshwork_ipam::{BlockState, Change, Decision, Effect, Input, Ipam, Lease};
 
 use super::{Bug, Envelope, World, trace};
 
@@ -125,9 +125,6 @@ impl World {
                     self.taint(peer);
                 }
             }
-            if let Change::PutDeed(local) = change {
-                self.nodes[node].has_lost_writes |= self.overwrites_later_copy(node, &local.deed);
-            }
             if let Change::PutPart { prefix, held } = change {
                 if held.holding == BlockState::Owned {
                     self.nodes[node].former.insert(*prefix);
@@ -137,6 +134,7 @@ impl World {
                 if matches!(held.holding, BlockState::Given { acknowledged: false, .. }) {
                     let is_small = prefix.prefix_len() > self.range.prefix_len() + 14;
                     self.stats.transfers += 1;
+                    self.transfers.extend(self.index(held.part.owner).map(|recipient| (node, recipient, *prefix)));
                     self.stats.small_transfers += u64::from(is_small);
                     if is_small && self.older_peer() == Some(held.part.owner) {
                         self.fail(|| format!("node {node} transfers {prefix} to an older release"));
@@ -145,18 +143,6 @@ impl World {
             }
         }
         self.nodes[node].disk.apply(changes);
-    }
-
-    /// Whether a rolled-back node starts a new ballot although an unreachable witness has a later write than its disk.
-    fn overwrites_later_copy(&self, node: usize, new: &OwnershipRecord) -> bool {
-        let this = &self.nodes[node];
-        let Some(old) = this.disk.deed.as_ref().map(|local| &local.deed) else { return false };
-        let has_later = |other: usize| {
-            let copy = self.nodes[other].disk.wards.get(&this.id).and_then(|ward| ward.deed.as_ref());
-            !self.linked(node, other) && copy.is_some_and(|copy| (copy.ballot, copy.write) > (old.ballot, old.write))
-        };
-        let is_recovering = this.is_rolled_back && new.ballot != old.ballot;
-        is_recovering && !self.settings.is_strict() && (0..self.nodes.len()).any(has_later)
     }
 
     /// Commits a lost incarnation's published state together with its number.

@@ -10,7 +10,7 @@ use meshwork_wire::record::Ranges;
 use meshwork_wire::{MemberState, PeerId};
 
 use super::node::{Published, Seen};
-use super::{Bug, World, range6};
+use super::{Bug, EPHEMERAL_TIMEOUT, World, range6};
 
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 
@@ -143,8 +143,17 @@ impl World {
             if let Some(ipam) = self.nodes[node].ipam.as_mut().filter(|_| older != Some(me)) {
                 ipam.set_small_block_peers(members.keys().copied().filter(|peer| older != Some(*peer)).collect());
             }
+            self.announce_ephemeral(node);
             self.input(node, Input::Members(members));
         }
+    }
+
+    /// Passes on which of the stored and gossiped nodes are ephemeral.
+    pub fn announce_ephemeral(&mut self, node: usize) {
+        let this = &self.nodes[node];
+        let known = this.seen.keys().chain(&this.roster).chain([&node]).map(|other| &self.nodes[*other]);
+        let nodes = known.filter(|other| other.is_ephemeral).map(|other| (other.id, EPHEMERAL_TIMEOUT)).collect();
+        self.nodes[node].ipam.iter_mut().zip([nodes]).for_each(|(ipam, nodes)| ipam.set_ephemeral_nodes(nodes));
     }
 
     pub fn older_peer(&self) -> Option<PeerId> {

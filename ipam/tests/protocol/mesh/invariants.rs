@@ -7,51 +7,13 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use meshwork_ipam::{Ipam, Lease, RECOVERY_TIMEOUT};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::RingBlock;
 
 use super::{Node, World};
 
+/// A donor with more free addresses than this has some left after all other nodes have asked.
+const SPARE: u64 = 16;
+
 impl World {
-    /// Whether blocks may legitimately be lost: a machine was destroyed and a disk rolled back, a majority confirmed a
-    /// rolled-back record, or a node was removed after it had forced a removal.
-    fn may_lack_space(&self) -> bool {
-        let any = |predicate: fn(&Node) -> bool| self.nodes.iter().any(predicate);
-        any(|node| node.is_rolled_back) && any(|node| node.is_destroyed)
-            || any(|node| node.has_lost_writes)
-            || any(|node| !node.forced.is_empty() && (node.is_destroyed || node.may_be_removed))
-    }
-
-    /// Allows duplicates in a block that was reclaimed by force, but only within the removed peer's former blocks.
-    pub fn taint_reclaimed(&mut self, remover: usize, prefix: Ipv4Net, part: &RingBlock) {
-        let is_inherited = part.gift.as_ref().is_some_and(|gift| gift.giver == self.id(remover));
-        let was_owned = |peer: &usize| {
-            let former = &self.nodes[*peer].former;
-            prefix.subnets(32).unwrap().all(|address| former.iter().any(|part| part.contains(&address)))
-        };
-        if is_inherited && self.nodes[remover].forced.iter().any(was_owned) {
-            self.tainted.insert(prefix);
-        }
-        if is_inherited {
-            self.tainted.extend(self.untraceable(remover, prefix));
-        }
-    }
-
-    /// The blocks within `prefix` that went to a newcomer whom the remover does not know, from a donor that was removed
-    /// together with a write quorum of its witnesses.
-    fn untraceable(&self, remover: usize, prefix: Ipv4Net) -> Vec<Ipv4Net> {
-        let removed = || self.nodes.iter().filter(|node| node.may_be_removed);
-        let is_lost = |donor: &Node| removed().filter(|node| node.disk.wards.contains_key(&donor.id)).count() >= 2;
-        let has_lost_donor = |block: &&Ipv4Net| {
-            removed().any(|donor| donor.former.iter().any(|own| own.contains(*block)) && is_lost(donor))
-        };
-        let this = &self.nodes[remover];
-        let is_unknown =
-            |node: &usize| *node != remover && !this.seen.contains_key(node) && !this.roster.contains(node);
-        let blocks = (0..self.nodes.len()).filter(is_unknown).flat_map(|node| &self.nodes[node].former);
-        let overlaps = |block: &&Ipv4Net| prefix.contains(*block) || block.contains(&prefix);
-        blocks.filter(overlaps).filter(has_lost_donor).copied().collect()
-    }
-
     /// Whether the only node that knew the ring was destroyed.
     fn has_lost_ring(&self) -> bool {
         !self.is_known(self.range.network())
@@ -72,7 +34,7 @@ impl World {
             if !self.nodes[node].open.is_empty() {
                 self.fail(|| format!("node {node} left requests open"));
             }
-            if self.ipam(node).ownership() != self.ipam(first).ownership() && !self.may_lack_space() {
+            if self.disputed(first, node).any(|address| !self.may_lack_space(address)) {
                 let owners = [first, node].map(|node| self.owners(node));
                 self.fail(|| format!("nodes {first} and {node} disagree on ownership: {owners:?}"));
             }
@@ -88,10 +50,23 @@ impl World {
         }
         let range = self.range.network().to_bits()..=self.range.broadcast().to_bits();
         let mut lost = range.map(Ipv4Addr::from_bits).filter(|address| !owners.contains_key(&address.to_bits()));
-        if let Some(address) = lost.find(|address| self.is_known(*address)).filter(|_| !self.may_lack_space()) {
+        if let Some(address) = lost.find(|address| self.is_known(*address) && !self.may_lack_space(*address)) {
             let owners = self.owners(first);
             self.fail(|| format!("space was lost, including {address}: {owners:?}"));
         }
+    }
+
+    /// The addresses whose owner two nodes disagree on.
+    fn disputed(&self, one: usize, other: usize) -> impl Iterator<Item = Ipv4Addr> {
+        let views = [one, other].map(|node| self.ipam(node).ownership());
+        let differ = views[0] != views[1];
+        let addresses = (self.range.network().to_bits()..=self.range.broadcast().to_bits()).map(Ipv4Addr::from_bits);
+        addresses.take_while(move |_| differ).filter(move |address| {
+            let has_address =
+                |(_, blocks): &(&PeerId, &Vec<Ipv4Net>)| blocks.iter().any(|block| block.contains(address));
+            let [first, second] = views.each_ref().map(|view| view.iter().find(has_address).map(|(owner, _)| owner));
+            first != second
+        })
     }
 
     /// Whether any running node has a trace of an address's owner.
@@ -154,6 +129,24 @@ impl World {
         }
     }
 
+    /// While partitions and outages persist, every node can lease if a node on its side has addresses to give.
+    pub fn check_transfer_liveness(&mut self) {
+        if self.settings.is_strict() {
+            return;
+        }
+        self.loss = 0;
+        self.run_for(15);
+        for node in 0..self.nodes.len() {
+            let is_sound = |node: &Node| node.is_running() && !node.leaves && !node.is_tainted;
+            let can_give = |other: usize| {
+                self.linked(node, other) && is_sound(&self.nodes[other]) && self.ipam(other).status().free > SPARE
+            };
+            if is_sound(&self.nodes[node]) && (0..self.nodes.len()).any(can_give) {
+                self.expect_lease(node, "given");
+            }
+        }
+    }
+
     /// Every node that is not drained can lease while the range has enough free addresses.
     pub fn check_liveness(&mut self) {
         let whole = 1 << (32 - self.range.prefix_len());
@@ -163,20 +156,22 @@ impl World {
             if self.nodes[node].leaves || leased + kept >= whole || self.has_lost_ring() {
                 continue;
             }
-            let granted = self.stats.granted;
-            self.lease(node, "last", Duration::from_secs(60));
-            for _ in 0..61 {
-                if self.stats.granted == granted {
-                    self.run_for(1);
-                }
-            }
+            self.expect_lease(node, "last");
+        }
+    }
+
+    /// Fails unless a node leases an address within a minute.
+    pub fn expect_lease(&mut self, node: usize, sandbox: &str) {
+        let granted = self.stats.granted;
+        self.lease(node, sandbox, Duration::from_secs(60));
+        for _ in 0..61 {
             if self.stats.granted == granted {
-                let (status, owners) = (self.ipam(node).status(), self.owners(node));
-                let (owned, free) = (status.owned, status.free);
-                self.fail(|| {
-                    format!("node {node} gets no address, {leased} of {whole} in use, {free} of its {owned} free: {owners:?}")
-                });
+                self.run_for(1);
             }
+        }
+        if self.stats.granted == granted {
+            let (status, owners) = (self.nodes[node].ipam.as_ref().map(Ipam::status), self.owners(node));
+            self.fail(|| format!("node {node} gets no address: {status:?}, {owners:?}"));
         }
     }
 

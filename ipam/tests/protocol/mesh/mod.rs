@@ -5,6 +5,7 @@ mod actions;
 pub mod bugs;
 mod commit;
 mod converge;
+mod exemptions;
 mod gossip;
 mod invariants;
 mod node;
@@ -34,6 +35,9 @@ use trace::Trace;
 
 /// Links close after this much silence and drop their queued messages.
 const MAX_LATENCY: Duration = Duration::from_secs(10);
+
+/// The silence after which an ephemeral node is removed.
+pub const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn range6() -> Ipv6Net {
     Ipv6Net::new_assert(std::net::Ipv6Addr::new(0xfd4d, 0x6573, 0x6877, 0, 0, 0, 0, 0), 48)
@@ -102,6 +106,10 @@ pub struct World {
     pub separate_rings: bool,
     /// Prefixes in which an unsafe fault allows temporary duplicates.
     pub tainted: BTreeSet<Ipv4Net>,
+    /// Prefixes whose latest owner a rollback has erased.
+    forgotten: BTreeSet<Ipv4Net>,
+    /// Every transfer so far: donor, recipient and block.
+    transfers: BTreeSet<(usize, usize, Ipv4Net)>,
     pub stats: Stats,
     range: Ipv4Net,
     in_flight: Vec<Envelope>,
@@ -142,6 +150,8 @@ impl World {
             crashes: false,
             separate_rings: false,
             tainted: BTreeSet::new(),
+            forgotten: BTreeSet::new(),
+            transfers: BTreeSet::new(),
             stats: Stats::default(),
             range,
             in_flight: Vec::new(),
@@ -166,6 +176,14 @@ impl World {
     pub fn add(&mut self, init: Init, range: Ipv4Net, side: usize) -> usize {
         let node = self.nodes.len();
         self.nodes.push(Node { side, ..Node::new(node, init, range) });
+        self.start(node);
+        node
+    }
+
+    /// Starts a new ephemeral machine on one side of a partition.
+    pub fn add_ephemeral(&mut self, side: usize) -> usize {
+        let node = self.nodes.len();
+        self.nodes.push(Node { side, is_ephemeral: true, ..Node::new(node, Init::Join, self.range) });
         self.start(node);
         node
     }

@@ -71,6 +71,8 @@ pub struct Node {
     /// The peers that the daemon has stored, from first contact until it learns of their removal.
     pub roster: BTreeSet<usize>,
     pub voters: BTreeMap<PeerId, VoterRecord>,
+    /// Whether it announces itself as ephemeral.
+    pub is_ephemeral: bool,
     /// Counts boots; nothing runs while the machine is off.
     pub boot: u8,
     pub is_off: bool,
@@ -84,8 +86,6 @@ pub struct Node {
     pub side: usize,
     /// Its disk was rolled back.
     pub is_rolled_back: bool,
-    /// After a rollback, it rewrote its record without a witness that had a later write.
-    pub has_lost_writes: bool,
     /// Whether [`Bug::TrustsOldDisks`] applies to its next start.
     pub trusts_old_disk: bool,
     /// The nodes that it removed by force.
@@ -132,6 +132,7 @@ impl Node {
             backup: None,
             roster: BTreeSet::new(),
             voters: BTreeMap::new(),
+            is_ephemeral: false,
             boot: 1,
             is_off: false,
             is_destroyed: false,
@@ -140,7 +141,6 @@ impl Node {
             removal: None,
             side: 0,
             is_rolled_back: false,
-            has_lost_writes: false,
             trusts_old_disk: false,
             forced: BTreeSet::new(),
             former: BTreeSet::new(),

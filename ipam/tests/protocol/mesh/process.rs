@@ -53,7 +53,10 @@ impl World {
         }
         let own = Published { stamp: (incarnation, 1), process: self.processes, ..Published::default() };
         self.nodes[node].own = Rc::new(own);
+        self.announce_ephemeral(node);
         self.input(node, Input::Started);
+        // As in the daemon, a lone node gets an empty member list.
+        self.update_members(node, self.nodes.iter().any(|other| other.is_ephemeral));
         self.update_all_members();
     }
 
@@ -142,6 +145,7 @@ impl World {
         if is_unsafe {
             self.taint(node);
         }
+        self.note_rollback(node, &backup.records);
         (self.nodes[node].disk, self.nodes[node].incarnation) = (backup.records, backup.incarnation);
         (self.nodes[node].voters, self.nodes[node].ended) = (backup.voters, None);
         (self.nodes[node].is_rolled_back, self.nodes[node].trusts_old_disk) = (true, true);

@@ -53,6 +53,8 @@ pub enum Action {
     Start(usize),
     /// Starts a new machine on this node's side of the partition. Actions on it are skipped until then.
     Join(usize),
+    /// Like `Join`, for an ephemeral machine.
+    JoinEphemeral(usize),
     Destroy(usize),
     /// Fails if this node has been removed.
     ExpectMember(usize),
@@ -86,6 +88,7 @@ impl Action {
             Remove { by, peer } | Force { by, peer } => by.max(peer),
             Lease { node, .. } | Release { node, .. } | Reconcile(node) | Leave(node) | Trust(node) => node,
             Kill(node) | PowerOff(node) | PowerCycle(node) | Start(node) | Freeze(node) | Thaw(node) => node,
+            JoinEphemeral(node) => node,
             Join(node) | Destroy(node) | ExpectMember(node) | Partition(node) | BackUp(node) | RollBack(node) => node,
         }
     }
@@ -162,6 +165,7 @@ impl Schedule {
         }
         self.destroyed.iter().for_each(|node| world.destroy(*node));
         world.check_local_liveness();
+        world.check_transfer_liveness();
         world.converge();
         if world.fault().is_none() {
             world.check_invariants();

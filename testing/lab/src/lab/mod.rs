@@ -10,6 +10,8 @@ mod readiness;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use meshwork_api::model::Ipam;
+
 use crate::error::{Error, Result};
 use crate::host::binaries::Binaries;
 use crate::host::{Host, Settings};
@@ -20,10 +22,14 @@ use crate::net::fabric::Fabric;
 use crate::net::link::Link;
 use crate::net::topology::{HostNumber, LabName};
 use crate::traffic::capture::Capture;
+use crate::wait::{Progress, eventually};
 use crate::{complain, say};
 
 /// A small mesh forms in about a second, but a debug build under load takes much longer.
 const FORM_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Several times the pause between two unsolicited block transfers.
+const SPREAD_PAUSE: Duration = Duration::from_millis(250);
 
 /// Hosts on a fabric.
 #[derive(Debug)]
@@ -184,7 +190,20 @@ impl Lab {
         }
         self.wait_until_ready(FORM_TIMEOUT)?;
         self.formed_in = started.elapsed();
-        Ok(())
+        self.wait_for_spread()
+    }
+
+    /// Waits until free space has stopped moving between hosts, so that a test starts from a fixed ownership.
+    fn wait_for_spread(&self) -> Result<()> {
+        let [first, _, ..] = &self.hosts[..] else { return Ok(()) };
+        let owners = || first.get::<Ipam>("/v1/ipam").map(|ipam| ipam.peers);
+        eventually(FORM_TIMEOUT, "a stable address ring", || {
+            let before = owners()?;
+            std::thread::sleep(SPREAD_PAUSE);
+            let is_stable = owners()? == before;
+            Ok(if is_stable { Progress::Done(()) } else { Progress::Missing("blocks move".to_owned()) })
+        })?;
+        self.wait_until_ready(FORM_TIMEOUT)
     }
 
     /// How long the mesh took from the start of the first daemon until every path between every pair was up.

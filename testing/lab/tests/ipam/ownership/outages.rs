@@ -1,5 +1,5 @@
-//! Power cuts, dead hosts and departures with default settings. All hosts have joined through h1, which owns most of the
-//! range. The last host of a lab is started later, as a newcomer.
+//! Power cuts, dead hosts and departures with default settings. All hosts have joined through h1.
+//! The last host of a lab is started later, as a newcomer.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -16,7 +16,7 @@ const DEADLINE: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longer than a daemon defers any write. It stores a new voter within 6 s.
 const AT_REST: Duration = Duration::from_secs(7);
-const RANGE_SIZE: u64 = 1 << 20;
+pub(super) const RANGE_SIZE: u64 = 1 << 20;
 
 /// Runs a scenario for 2, 3 and 5 hosts at once, because it mostly waits.
 fn for_each_size(name: &str, scenario: fn(&Lab, u16)) {
@@ -68,11 +68,10 @@ fn survivors_of_a_power_cut_reconnect_start_pods_and_remove_the_host_they_joined
             survivors.iter().for_each(|host| wait_until_removed(host, "h1"));
         };
         if size == 2 {
-            // One of two hosts is no majority, so it needs the operator before it can transfer a block.
-            lab.host(2).meshctl(&["ipam", "trust"]).unwrap();
+            // The survivor of two has no node to confirm its blocks with until the newcomer arrives.
+            start_newcomer();
             wait_until_confirmed(lab.host(2));
             remove(&["h1", "--wait"]);
-            start_newcomer();
         } else {
             survivors.iter().for_each(wait_until_confirmed);
             start_newcomer();
@@ -139,7 +138,7 @@ fn join(lab: &Lab, through: u16) -> &Host {
     newcomer
 }
 
-fn wait(host: &Host, what: &str, condition: impl Fn() -> bool) {
+pub(super) fn wait(host: &Host, what: &str, condition: impl Fn() -> bool) {
     let outcome = eventually(DEADLINE, what, || {
         if condition() {
             return Ok(Progress::Done(()));
@@ -150,7 +149,7 @@ fn wait(host: &Host, what: &str, condition: impl Fn() -> bool) {
     outcome.unwrap_or_else(|error| panic!("{error}\n{:?}\n{}", host.get::<Ipam>("/v1/ipam"), host.log_tail()));
 }
 
-fn wait_until_ready(host: &Host) {
+pub(super) fn wait_until_ready(host: &Host) {
     wait(host, "readiness", || host.get::<Status>("/v1/status").is_ok_and(|status| status.ready));
 }
 

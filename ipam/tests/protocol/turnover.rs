@@ -1,0 +1,215 @@
+//! Machines come and go without an operator: permanent ones that are never removed, and ephemeral ones.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use meshwork_ipam::{Init, StatusState};
+
+use crate::availability::{leases_at_once, owned, power_cut, witnesses};
+use crate::mesh::random::seed;
+use crate::mesh::{EPHEMERAL_TIMEOUT, Settings, World};
+
+const RANGE_SIZE: u64 = 1 << 20;
+const GENERATIONS: usize = 50;
+
+fn mesh(nodes: usize, settings: Settings) -> World {
+    let mut world = World::begin(seed(), "10.32.0.0/12", &[Init::Seed], settings, None, false);
+    world.expect_lease(0, "node");
+    for _ in 1..nodes {
+        join(&mut world);
+    }
+    world
+}
+
+fn join(world: &mut World) -> usize {
+    let node = world.join();
+    settle(world, node)
+}
+
+fn join_ephemeral(world: &mut World) -> usize {
+    let node = world.add_ephemeral(0);
+    settle(world, node)
+}
+
+/// Gives a newcomer a lease, and lets space spread.
+fn settle(world: &mut World, node: usize) -> usize {
+    world.expect_lease(node, "node");
+    assert_eq!(world.fault(), None);
+    for _ in 0..40 {
+        let transfers = world.stats.transfers;
+        world.run_for(2);
+        if world.stats.transfers == transfers {
+            return node;
+        }
+    }
+    panic!("blocks keep moving: {:?}", world.owners(node));
+}
+
+#[test]
+fn no_node_holds_nearly_all_space_unless_recovery_is_strict() {
+    for nodes in [2, 3, 5, 12] {
+        let world = mesh(nodes, Settings::AVAILABLE);
+        let largest = (0..nodes).map(|node| owned(&world, &[node])).max().unwrap();
+        println!("{nodes} nodes: the largest owns {largest} after {} transfers", world.stats.transfers);
+        assert!(largest <= RANGE_SIZE * 2 / 3 && world.stats.transfers < 12 + nodes as u64);
+    }
+    assert!(owned(&mesh(3, Settings::STRICT), &[0]) > RANGE_SIZE * 99 / 100);
+}
+
+#[test]
+fn space_spreads_when_a_strict_mesh_changes_its_mode() {
+    let mut world = mesh(3, Settings::STRICT);
+    world.settings = Settings::AVAILABLE;
+    world.crash(0);
+    world.start(0);
+    world.run_for(15);
+    assert!(owned(&world, &[0]) <= RANGE_SIZE * 2 / 3);
+}
+
+#[test]
+fn a_permanent_host_serves_generations_of_workers_that_are_never_removed() {
+    let mut world = mesh(1, Settings::AVAILABLE);
+    for generation in 0..20 {
+        let workers = [(); 3].map(|()| join(&mut world));
+        workers.into_iter().for_each(|worker| world.destroy(worker));
+        if generation % 3 == 1 {
+            world.power_cycle(0);
+        }
+    }
+    println!("the host keeps {}", owned(&world, &[0]));
+    assert!(owned(&world, &[0]) > RANGE_SIZE / 64);
+}
+
+/// Replaces the host at the chosen place in order of age, and returns the addresses that are left.
+fn replace(hosts: usize, generations: usize, choose: impl Fn(usize) -> usize) -> u64 {
+    let (mut world, mut alive) = (mesh(hosts, Settings::AVAILABLE), VecDeque::from_iter(0..hosts));
+    for generation in 0..generations {
+        world.destroy(alive.remove(choose(generation)).unwrap());
+        alive.push_back(join(&mut world));
+    }
+    let left = owned(&world, alive.make_contiguous());
+    println!(
+        "{hosts} hosts keep {left} addresses after {generations} replacements, {} transfers",
+        world.stats.transfers
+    );
+    left
+}
+
+#[test]
+fn space_outlasts_a_rolling_replacement_without_removals() {
+    for hosts in [3, 5] {
+        assert!(replace(hosts, GENERATIONS, |_| 0) > RANGE_SIZE / 64);
+    }
+}
+
+#[test]
+fn space_outlasts_other_orders_of_replacement() {
+    assert!(replace(3, GENERATIONS, |_| 2) > RANGE_SIZE / 64);
+    assert!(replace(3, 12, |generation| 2 - generation % 3) >= 256);
+    assert!(replace(2, 9, |_| 0) >= 256);
+}
+
+#[test]
+fn the_status_names_the_peers_that_strand_the_range() {
+    let mut world = World::begin(seed(), "10.9.0.0/26", &[Init::Seed, Init::Join], Settings::AVAILABLE, None, false);
+    world.run_for(15);
+    world.destroy(0);
+    (0..64).for_each(|pod| world.lease(1, &pod.to_string(), Duration::from_secs(1)));
+    let newcomer = world.join();
+    world.run_for(40);
+    for status in [1, newcomer].map(|node| world.ipam(node).status()) {
+        let cause = format!("32 of 64 addresses are stranded on unreachable peers ({})", world.id(0).short());
+        assert!(status.state == StatusState::Waiting && status.reason.contains(&cause), "{status:?}");
+    }
+}
+
+/// Checks that the permanent hosts have everything back, and that no state has piled up.
+fn assert_is_tidy(world: &World, hosts: usize) {
+    assert_eq!((world.fault(), owned(world, &Vec::from_iter(0..hosts))), (None, RANGE_SIZE));
+    for host in 0..hosts {
+        let this = &world.nodes[host];
+        assert!(
+            this.own.parts.len() < 48 && this.voters.len() < hosts,
+            "{:?}, {:?}",
+            this.own.parts.keys(),
+            this.voters
+        );
+    }
+    assert!(world.nodes[hosts..].iter().all(|worker| worker.is_removed));
+}
+
+fn wait_for_removals(world: &mut World) {
+    world.run_for(EPHEMERAL_TIMEOUT.as_secs() as u32 + 25);
+}
+
+#[test]
+fn ephemeral_workers_are_replaced_for_fifty_generations() {
+    for hosts in [1, 3] {
+        let mut world = mesh(hosts, Settings::AVAILABLE);
+        let mut workers = VecDeque::from([(); 2].map(|()| join_ephemeral(&mut world)));
+        for generation in 0..GENERATIONS {
+            let oldest = workers.pop_front().unwrap();
+            if generation % 2 == 0 {
+                world.release(oldest, "node");
+                world.leave(oldest, Duration::from_secs(6));
+                world.run_for(2);
+            }
+            world.destroy(oldest);
+            workers.push_back(join_ephemeral(&mut world));
+            for node in (0..hosts).chain(workers.iter().copied()) {
+                assert!(witnesses(&world, node).iter().all(|witness| *witness < hosts));
+            }
+        }
+        workers.into_iter().for_each(|worker| world.destroy(worker));
+        wait_for_removals(&mut world);
+        assert_is_tidy(&world, hosts);
+    }
+}
+
+#[test]
+fn ephemeral_workers_scale_to_zero_and_back() {
+    for (settings, hosts) in [(Settings::AVAILABLE, 1), (Settings::AVAILABLE, 2), (Settings::STRICT, 1)] {
+        let mut world = mesh(hosts, settings);
+        for reboots in [false, true, false] {
+            let workers = [(); 5].map(|()| join_ephemeral(&mut world));
+            workers.into_iter().for_each(|worker| world.destroy(worker));
+            if reboots {
+                power_cut(&mut world, &workers);
+            }
+            world.run_for(EPHEMERAL_TIMEOUT.as_secs() as u32 - 1);
+            assert!(
+                workers
+                    .iter()
+                    .all(|worker| !world.nodes[*worker].disk.parts.is_empty() && !world.nodes[*worker].is_removed)
+            );
+            world.run_for(45);
+            assert_eq!(owned(&world, &Vec::from_iter(0..hosts)), RANGE_SIZE, "{settings:?}, {hosts}, {reboots}");
+        }
+    }
+}
+
+#[test]
+fn a_removed_worker_keeps_the_block_that_it_received_out_of_the_removers_reach() {
+    let mut world = mesh(3, Settings::AVAILABLE);
+    let worker = join_ephemeral(&mut world);
+    [0, worker].into_iter().for_each(|node| world.partition(node, 1));
+    wait_for_removals(&mut world);
+    let address =
+        world.ipam(0).parts_of(world.id(0)).into_iter().min_by_key(ipnet::Ipv4Net::prefix_len).unwrap().hosts().nth(9);
+    world.request_lease(worker, "late", address, Duration::from_secs(5));
+    world.run_for(5);
+    world.converge();
+    let quarantined = Vec::from_iter(world.ipam(worker).quarantined().map(|lease| lease.name.sandbox.as_str()));
+    assert_eq!((quarantined, world.ipam(worker).leases().count()), (vec!["node"], 2));
+    assert_eq!((world.fault(), owned(&world, &[0, 1, 2, worker])), (None, RANGE_SIZE));
+}
+
+#[test]
+fn only_a_majority_of_permanent_hosts_removes_ephemeral_workers() {
+    let mut world = mesh(3, Settings::AVAILABLE);
+    let [near, far @ ..] = [(); 4].map(|()| join_ephemeral(&mut world));
+    far.into_iter().chain([0]).for_each(|node| world.partition(node, 1));
+    wait_for_removals(&mut world);
+    assert!(far.iter().all(|worker| world.nodes[*worker].may_be_removed) && !world.nodes[near].may_be_removed);
+    assert!(world.ipam(0).status().reason.contains("automatic removal") && leases_at_once(&mut world, far[0]));
+}
