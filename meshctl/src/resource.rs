@@ -49,6 +49,14 @@ impl Resource for Status {
     }
 }
 
+impl Resource for meshwork_api::model::PeersReport {
+    const ROUTE: &str = Peers::ROUTE;
+
+    fn awaited(&self) -> Option<String> {
+        self.members.awaited()
+    }
+}
+
 impl Resource for Peers {
     const ROUTE: &str = "/v1/peers";
 

@@ -30,6 +30,7 @@ pub enum StoreError {
 pub(crate) struct Restored {
     pub(crate) targets: Vec<String>,
     pub(crate) peers: BTreeMap<PeerId, KnownPeer>,
+    pub(crate) ephemeral_nodes: BTreeMap<PeerId, u32>,
     pub(crate) dns_records: BTreeMap<String, Vec<NameRecord>>,
     pub(crate) exports: BTreeMap<String, Vec<ExportedService>>,
     pub(crate) revocations: BTreeMap<String, RevocationRecord>,
@@ -49,6 +50,7 @@ impl Restored {
         Self {
             targets: logged("the saved targets", state.targets()).unwrap_or_default(),
             peers: logged("the saved peers", state.peers()).unwrap_or_default(),
+            ephemeral_nodes: logged("which peers are ephemeral", state.ephemeral_nodes()).unwrap_or_default(),
             dns_records: logged("the static DNS records", state.names()).unwrap_or_default(),
             exports: logged("the service exports", state.offers()).unwrap_or_default(),
             revocations: logged("the revoked clusters; peers will resend them", state.cut_offs()).unwrap_or_default(),

@@ -9,6 +9,7 @@
 
 mod compat;
 mod database;
+mod ephemeral;
 mod error;
 mod file;
 mod node;

@@ -1,11 +1,12 @@
 //! The member table: each member's replica, health and dissemination state.
 //!
-//! Members are indexed in discovery order, starting with this node. They are never removed, so indices stay valid. The
-//! Merkle trie maps IDs to indices and hashes all replicas.
+//! Members are indexed in discovery order, starting with this node. Only a long-forgotten member's index is reused.
+//! The Merkle trie maps IDs to indices and hashes all replicas.
 
+mod forget;
 mod reachability;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,7 @@ pub(crate) struct MemberEntry {
     pub(crate) id: PeerId,
     /// `None` for a neighbour whose state has not arrived yet.
     pub(crate) replica: Option<Arc<Replica>>,
-    /// `None` for this node.
+    /// `None` for this node and for a forgotten member.
     pub(crate) health: Option<Health>,
     /// The key of a neighbour whose state has not arrived yet.
     key: Option<Box<PublicKey>>,
@@ -72,6 +73,8 @@ pub(crate) struct Members {
     alive: usize,
     /// When each suspect member became unreachable.
     suspects: BTreeMap<u32, Instant>,
+    /// The rows of forgotten members, oldest first.
+    forgotten: VecDeque<u32>,
 }
 
 impl Leaves for Vec<MemberEntry> {
@@ -94,6 +97,7 @@ impl Members {
             held: 0,
             alive: 0,
             suspects: BTreeMap::new(),
+            forgotten: VecDeque::new(),
         };
         members.add(own, None, None);
         if let Some(own) = members.list.first_mut() {
@@ -103,10 +107,15 @@ impl Members {
     }
 
     fn add(&mut self, id: PeerId, health: Option<Health>, key: Option<Box<PublicKey>>) -> u32 {
-        let number = u32::try_from(self.list.len()).unwrap_or(NO_PARENT);
+        let number = self.take_spare_row().unwrap_or(u32::try_from(self.list.len()).unwrap_or(NO_PARENT));
         let (informed, pending) = (LinkSet::default(), LinkSet::default());
-        grow_slowly(&mut self.list);
-        self.list.push(MemberEntry { id, replica: None, health, key, informed, pending, parent: NO_PARENT });
+        let entry = MemberEntry { id, replica: None, health, key, informed, pending, parent: NO_PARENT };
+        if let Some(row) = self.get_mut(number) {
+            *row = entry;
+        } else {
+            grow_slowly(&mut self.list);
+            self.list.push(entry);
+        }
         self.trie.insert(number, &self.list);
         number
     }
@@ -159,7 +168,9 @@ impl Members {
 
     /// Returns all member indices, in ID order.
     pub(crate) fn all(&self) -> impl Iterator<Item = u32> {
-        self.trie.below(&[], &self.list).into_iter()
+        let is_present =
+            |number: &u32| *number == SELF || self.get(*number).is_some_and(|known| known.health.is_some());
+        self.trie.below(&[], &self.list).into_iter().filter(is_present)
     }
 
     /// Returns all members except this node, in ID order.
@@ -200,13 +211,17 @@ impl Members {
         public_key: PublicKey,
         incarnation: Incarnation,
     ) -> (u32, Option<Event>) {
+        let health = Health { incarnation, state: MemberState::Suspect, since: now, announced: false };
         let Some(number) = self.find(peer) else {
-            let state = MemberState::Suspect;
-            let health = Health { incarnation, state, since: now, announced: false };
             let number = self.add(peer, Some(health), Some(Box::new(public_key)));
             self.appeared(number);
             return (number, None);
         };
+        if let Some(known) = self.get_mut(number).filter(|known| number != SELF && known.health.is_none()) {
+            (known.health, known.key) = (Some(health), Some(Box::new(public_key)));
+            self.forgotten.retain(|row| *row != number);
+            self.appeared(number);
+        }
         let Some(health) = self.get_mut(number).and_then(|known| known.health.as_mut()) else {
             return (number, None);
         };

@@ -128,6 +128,17 @@ impl Trie {
         }
     }
 
+    /// Removes a leaf that is present and hashes to [`EMPTY_SUBTREE`], so that no hash changes.
+    pub(crate) fn remove(&mut self, id: PeerId) {
+        let mut node = 0;
+        for level in 0..DEPTH {
+            match self.child(node, digit(id, level)) {
+                End::Inner(next) => node = next,
+                _ => return self.set_child(node, digit(id, level), 0),
+            }
+        }
+    }
+
     fn make_stale(&mut self, node: usize) {
         if let Some(node) = self.nodes.get_mut(node) {
             node.stale = true;

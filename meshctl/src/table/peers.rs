@@ -1,14 +1,14 @@
 //! `meshctl peers`.
 
-use meshwork_api::model::{Peer, Peers, Removed};
+use meshwork_api::model::{Peer, PeersReport, Removed};
 
 use super::{Width, by_cluster, columns_for, list, peer, variant_name};
 use crate::units::{age, sanitize};
 
 /// One line per member, this node first in its cluster.
-pub(crate) fn peers(response: &Peers, width: Width) -> String {
-    let members = by_cluster(&response.peers, |peer| &peer.cluster, |members| table(members, width));
-    let refused = response.peers.iter().filter(|member| !member.refused.is_empty());
+pub(crate) fn peers(response: &PeersReport, width: Width) -> String {
+    let members = by_cluster(&response.members.peers, |peer| &peer.cluster, |members| table(response, members, width));
+    let refused = response.members.peers.iter().filter(|member| !member.refused.is_empty());
     let refused = refused.map(|member| {
         let line = format!("{} was rejected: {}", peer(width, &member.id, &member.nickname), member.refused);
         format!("\n{}\n", sanitize(&line))
@@ -16,9 +16,14 @@ pub(crate) fn peers(response: &Peers, width: Width) -> String {
     members + &refused.collect::<String>()
 }
 
-fn table(members: &[&Peer], width: Width) -> String {
+fn table(response: &PeersReport, members: &[&Peer], width: Width) -> String {
     let row = |member: &Peer| {
-        let mark = if member.is_self { " (self)" } else { "" };
+        let mark = match (member.is_self, response.ephemeral.iter().any(|peer| peer.id == member.id)) {
+            (true, true) => " (self, ephemeral)",
+            (true, false) => " (self)",
+            (false, true) => " (ephemeral)",
+            (false, false) => "",
+        };
         [
             format!("{}{mark}", peer(width, &member.id, &member.nickname)),
             if member.refused.is_empty() { variant_name(&member.state) } else { "refused".to_owned() },
@@ -45,6 +50,10 @@ pub(crate) fn removed(response: &Removed, width: Width) -> String {
 mod tests {
     use super::*;
     use crate::table::samples;
+
+    fn peers(members: &meshwork_api::model::Peers, width: Width) -> String {
+        super::peers(&PeersReport::new(members.clone(), Vec::new()), width)
+    }
 
     #[test]
     fn members_are_listed_with_state_and_age() {

@@ -9,8 +9,8 @@ use axum::{Json, Router};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model::{
     API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, ForceEncryption, Ipam, LogFilter,
-    MeshLinks, Multicast, PathsReport, PeerName, PeerState, Peers, Removal, RemovalReport, Removed, RevokedCluster,
-    StatusReport, Target as TargetModel, VersionInfo,
+    MeshLinks, Multicast, PathsReport, PeerName, PeerState, PeersReport, Removal, RemovalReport, Removed,
+    RevokedCluster, StatusReport, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
 use meshwork_ipam::{Input, RemovalError};
@@ -150,8 +150,8 @@ async fn health(State(services): State<Services>) -> Reply<ProbeReport> {
     Ok(Json(services.node.health().await?))
 }
 
-async fn peers(State(services): State<Services>) -> Reply<Peers> {
-    Ok(Json(services.node.peers().await?))
+async fn peers(State(services): State<Services>) -> Reply<PeersReport> {
+    Ok(Json(services.node.peers_report().await?))
 }
 
 async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<RemovalReport> {

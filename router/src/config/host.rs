@@ -72,6 +72,9 @@ pub struct HostSettings {
     pub(crate) migration: super::migration::MigrationSettings,
 
     #[command(flatten)]
+    pub(crate) ephemeral: super::ephemeral::EphemeralSettings,
+
+    #[command(flatten)]
     pub(crate) node_encryption: NodeEncryption,
 
     #[command(flatten)]

@@ -8,6 +8,7 @@ mod datapath;
 mod defaults;
 mod dns;
 pub(crate) mod environment_file;
+mod ephemeral;
 mod flags;
 mod help;
 mod host;

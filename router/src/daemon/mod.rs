@@ -6,6 +6,7 @@
 //! predecessor in the same order ([`crate::takeover`]).
 
 mod carrier;
+mod departure;
 mod disk_reserve;
 mod error;
 mod idle;
@@ -234,6 +235,7 @@ async fn run(
     let reload = secrets::reload(Arc::clone(&config), signals.hangup, node.clone(), credentials.rotator());
     supervisor::spawn("secret reloader", reload);
     let streams = StreamSlots::default();
+    let departing = settings.0.ephemeral.timeout().map(|_| (allocator.clone(), node.clone()));
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let mut context = Context::new(services, Some(credentials));
     context.service_proxy = service_proxy;
@@ -241,7 +243,12 @@ async fn run(
     let (mtu, workers) = (parts.mtu, parts.tunnel.workers());
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();
-    let stop = stop_requested(signals.terminate, signals.interrupt);
+    let stop = async {
+        stop_requested(signals.terminate, signals.interrupt).await;
+        if let Some((allocator, node)) = &departing {
+            departure::leave(allocator, node).await;
+        }
+    };
     let ended = node::run_with(parts, settings.0, tcp, requests, link_events, address_events, stop).await;
     drop(bgp);
     if let Ok(Ended::Succeeded) = ended {

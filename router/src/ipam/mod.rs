@@ -3,11 +3,13 @@
 //! - [`allocator`]: the thread that runs `meshwork_ipam` over the database
 //! - [`feed`], [`publisher`]: from gossip to the allocator, and back
 //! - [`owners`], [`holders`]: which node owns an address, and which pod uses it
+//! - [`ephemeral`]: which nodes are ephemeral
 //! - [`own_address`]: this node's overlay address
 //! - [`quarantine`]: pods whose address now belongs to another node
 
 pub mod allocator;
 pub(crate) mod election;
+pub(crate) mod ephemeral;
 pub(crate) mod feed;
 pub(crate) mod holders;
 pub(crate) mod own_address;

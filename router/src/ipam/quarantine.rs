@@ -44,6 +44,8 @@ impl Quarantine {
 
     /// Starts checking removed peers, which may have returned already.
     pub(crate) fn watch_removed(&mut self, mesh: &Mesh, view: &View) {
+        self.conflicts
+            .retain(|peer, _| mesh.gossip().member(*peer).is_some() || mesh.removals().was_ever_removed(*peer));
         let new: Vec<_> = mesh.removals().ever_removed().filter(|peer| !self.conflicts.contains_key(peer)).collect();
         for peer in new {
             self.conflicts.insert(peer, BTreeSet::new());

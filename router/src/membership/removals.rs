@@ -33,6 +33,10 @@ impl Removals {
         self.ballots.keys().copied()
     }
 
+    pub(crate) fn was_ever_removed(&self, peer: PeerId) -> bool {
+        self.ballots.contains_key(&peer)
+    }
+
     pub(super) fn remover(&self, peer: PeerId) -> Option<PeerId> {
         self.ballots.get(self.removed.get(&peer)?).map(|(_, by)| *by)
     }

@@ -24,6 +24,7 @@ use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
 use crate::floating::FloatingEntries;
 use crate::ipam::allocator::{AddressEvent, View};
+use crate::ipam::ephemeral::Lifetimes;
 use crate::ipam::owners::prefixes_of;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
@@ -143,6 +144,7 @@ impl Node {
                 self.small_blocks.peer_changed(&self.mesh, origin);
                 self.allocator_feed.member_changed(origin);
             }
+            Lifetimes::ID => self.record_changed(now, origin),
             Removals::ID => {
                 self.mesh.removals_changed(origin);
                 self.allocator_feed.expedite(now);
@@ -186,6 +188,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
+        self.ephemeral.peer_changed(&self.mesh, peer);
         self.io.keyring_peers_changed.insert(peer);
         self.floating.peer_changed(&self.mesh, peer);
         self.dirty.overlay |= self.pools.peer_changed(&self.mesh, peer);

@@ -183,6 +183,7 @@ impl NodeHandle {
         fn watch_events() -> (EventClock, Watcher<Event>) = node.watch_events();
 
         fn peers() -> model::Peers = node.peers();
+        fn peers_report() -> model::PeersReport = node.ephemeral.report(node.peers());
         fn nicknames(nodes: Vec<PeerId>) -> Vec<String> = nodes.iter().map(|id| node.mesh.nickname(*id)).collect();
         fn is_trusted(peer: PeerId) -> bool = node.mesh.is_trusted(peer);
         fn is_in_service_range(address: IpAddr) -> bool =

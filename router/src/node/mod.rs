@@ -55,6 +55,7 @@ use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
 use crate::fallback::Fallback;
 use crate::floating::Floating;
+use crate::ipam::ephemeral::EphemeralNodes;
 use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
 use crate::ipam::own_address::OwnAddress;
@@ -119,6 +120,7 @@ pub struct Node {
 
     allocator_feed: AllocatorFeed,
     small_blocks: SmallBlocks,
+    ephemeral: EphemeralNodes,
     publisher: Publisher,
     retries: RetryLimiter,
     group_commit: GroupCommit,
@@ -238,6 +240,12 @@ impl Node {
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
             small_blocks: SmallBlocks::new(now, &mut mesh.writer()),
+            ephemeral: EphemeralNodes::new(
+                now,
+                &mut mesh.writer(),
+                settings.ephemeral.timeout(),
+                restored.ephemeral_nodes.clone(),
+            ),
             publisher: Publisher::default(),
             retries: RetryLimiter::default(),
             group_commit: GroupCommit::default(),
@@ -323,6 +331,9 @@ impl Node {
         if let Some(failure) = self.io.tunnel.failure() {
             self.process.fatal = Some(FatalError::Tunnel(failure.to_owned()));
         }
+        for peer in self.ephemeral.review(now, &self.mesh, &self.io.allocator.view()) {
+            self.mesh.gossip_mut().forget(peer);
+        }
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
             self.handle_gossip_event(now, event);
         }
@@ -389,6 +400,7 @@ impl Node {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);
         }
+        self.ephemeral.flush(|nodes| self.io.allocator.set_ephemeral_nodes(nodes));
         self.small_blocks.flush(|peers| self.io.allocator.set_small_block_peers(peers));
         self.allocator_feed.flush(
             now,

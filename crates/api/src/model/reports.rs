@@ -3,7 +3,7 @@
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
-use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Removed, Status, TcpFallback};
+use super::{BgpSummary, NativeRouting, NativeSummary, Paths, PeerName, Peers, Removed, Status, TcpFallback};
 use crate::vpc::VpcRoutes;
 
 /// `GET /v1/status`
@@ -61,6 +61,47 @@ impl From<Status> for StatusReport {
             service_proxy: None,
             native_routing: None,
         }
+    }
+}
+
+/// `GET /v1/peers`
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Peers"))]
+#[non_exhaustive]
+pub struct PeersReport {
+    /// The members.
+    #[serde(flatten)]
+    pub members: Peers,
+    /// The members that run with `--ephemeral`. They are not listed once they are removed.
+    #[serde(default)]
+    pub ephemeral: Vec<EphemeralPeer>,
+}
+
+impl PeersReport {
+    /// A report of these members.
+    #[must_use]
+    pub const fn new(members: Peers, ephemeral: Vec<EphemeralPeer>) -> Self {
+        Self { members, ephemeral }
+    }
+}
+
+/// A member that is removed automatically.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct EphemeralPeer {
+    /// Its peer ID.
+    #[cfg_attr(test, schemars(with = "crate::openapi::schema::PeerId"))]
+    pub id: PeerId,
+    /// Seconds of silence after which it is removed.
+    pub timeout_s: u32,
+}
+
+impl EphemeralPeer {
+    /// A member with this timeout.
+    #[must_use]
+    pub const fn new(id: PeerId, timeout_s: u32) -> Self {
+        Self { id, timeout_s }
     }
 }
 

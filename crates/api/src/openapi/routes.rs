@@ -11,7 +11,7 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/log", "Set the log filter").body::<model::LogFilter>().returns::<model::Done>();
     api.post("/v1/takeover", "Hand over to a new daemon (internal)").upgrades("meshwork-takeover");
 
-    api.get("/v1/peers", "List the nodes of the mesh").returns::<model::Peers>();
+    api.get("/v1/peers", "List the nodes of the mesh").returns::<model::PeersReport>();
     api.post("/v1/peers/remove", "Remove a dead peer and take over its blocks")
         .body::<model::Removal>()
         .returns::<model::RemovalReport>();

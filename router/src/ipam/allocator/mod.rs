@@ -185,6 +185,11 @@ impl Allocator {
         self.requests.try_send(Request::SmallBlockPeers(peers)).is_ok()
     }
 
+    /// Sets and stores the ephemeral nodes with their timeouts in seconds. Returns false if the queue is full.
+    pub(crate) fn set_ephemeral_nodes(&self, nodes: BTreeMap<PeerId, u32>) -> bool {
+        self.requests.try_send(Request::EphemeralNodes(nodes)).is_ok()
+    }
+
     /// Replaces the addresses that must not be leased. Returns false if the queue is full.
     pub(crate) fn withhold(&self, number: u64, addresses: BTreeSet<Ipv4Addr>) -> bool {
         self.requests.try_send(Request::Withhold(number, addresses)).is_ok()

@@ -41,6 +41,7 @@ pub(super) enum Request {
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     SmallBlockPeers(BTreeSet<PeerId>),
+    EphemeralNodes(BTreeMap<PeerId, u32>),
     Withhold(u64, BTreeSet<Ipv4Addr>),
     Write { update: Update, reply: WriteReply },
     Handover(Handover),
@@ -244,6 +245,7 @@ impl Worker {
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
             Request::Above(incarnation) => self.go_on_above(incarnation),
             Request::SmallBlockPeers(peers) => self.ipam.set_small_block_peers(peers),
+            Request::EphemeralNodes(nodes) => self.set_ephemeral_nodes(&nodes),
             Request::Withhold(number, addresses) => {
                 self.ipam.withhold(addresses);
                 self.withheld.store(Arc::new(withheld(&self.ipam, number)));
@@ -265,6 +267,16 @@ impl Worker {
             }
         }
         self.ipam.reserve(addresses);
+    }
+
+    fn set_ephemeral_nodes(&mut self, nodes: &BTreeMap<PeerId, u32>) {
+        let timeouts = nodes.iter().map(|(node, seconds)| (*node, Duration::from_secs((*seconds).into())));
+        self.ipam.set_ephemeral_nodes(timeouts.collect());
+        if self.state.ephemeral_nodes().ok().as_ref() != Some(nodes)
+            && let Err(error) = self.record(|state| state.set_ephemeral_nodes(nodes))
+        {
+            tracing::warn!(%error, "failed to save the ephemeral nodes; the next change retries");
+        }
     }
 
     fn set_pools(&mut self, table: PoolTable) {

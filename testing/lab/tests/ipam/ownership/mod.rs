@@ -5,6 +5,7 @@ mod drained;
 mod outages;
 mod recovery;
 mod removal;
+mod turnover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
