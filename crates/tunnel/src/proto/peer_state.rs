@@ -27,10 +27,6 @@ use crate::session::Session;
 use crate::session::peer::{Endpoint, PathFeatures, Peer};
 use crate::stream;
 
-/// Initial handshake timeout, above any reasonable round-trip time.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Caps the backoff of [`HANDSHAKE_TIMEOUT`] at 8 s.
-const MAX_BACKOFF_EXPONENT: u32 = 4;
 /// Queued packets are dropped after this long without a response.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// In a simultaneous open, an initiation younger than this may still be answered.
@@ -48,12 +44,10 @@ const MAX_SESSION_AGE: Duration = Duration::from_secs(180);
 const PENDING_AGE: Duration = Duration::from_secs(10);
 /// A path is idle after this long without traffic.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bounds of the probe retry interval, which is twice the round-trip time.
-const PROBE_RETRY_BOUNDS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 /// How long a packet on another path counts as evidence of roaming.
 const ROAMING_WINDOW: Duration = Duration::from_millis(500);
 /// Maximum endpoints per initiation.
-const MAX_HANDSHAKE_ENDPOINTS: usize = 8;
+pub(super) const MAX_HANDSHAKE_ENDPOINTS: usize = 8;
 
 /// A handshake in progress.
 pub(super) struct Attempt {
@@ -165,7 +159,7 @@ pub(super) struct PeerState {
     /// The sent byte count at the last full-sized liveness probe.
     sized_at: u64,
     /// Pod traffic was sent recently.
-    has_traffic: bool,
+    pub(super) has_traffic: bool,
     /// The peer counts as active until then, even without traffic.
     pub(super) monitored_until: Option<Instant>,
     /// When it was last probed as a prospective relay hop.
@@ -293,6 +287,7 @@ impl PeerState {
         let rekey_age = if session.initiator { REKEY_AGE } else { RESPONDER_REKEY_AGE };
         let stale = now.saturating_duration_since(session.created) >= rekey_age || session.needs_rekey();
         let silent = self.answered.map_or(Duration::MAX, |answered| now.saturating_duration_since(answered));
+        self.liveness.set_slack(self.slack());
         self.liveness.check_liveness(silent, now);
         let dead = self.liveness.is_dead();
         if dead {
@@ -312,17 +307,12 @@ impl PeerState {
         let pace = if self.in_use { PROBE_INTERVAL } else { keepalive };
         self.shared.watched.store(self.in_use, Relaxed);
         if self.in_use || self.peer.eager {
-            return self.liveness.poll_probe(pace, self.repeat(), now);
+            // Under traffic, probes overlap, so that a failure shows sooner than a round trip after the last reply.
+            let repeat = if self.in_use { self.repeat() } else { self.repeat() + self.slack() / 2 };
+            return self.liveness.poll_probe(pace, repeat, now);
         }
         self.liveness.end();
         false
-    }
-
-    /// The probe retry interval.
-    fn repeat(&self) -> Duration {
-        let [least, most] = PROBE_RETRY_BOUNDS;
-        let rtt = self.endpoint.and_then(|endpoint| self.candidates.get(endpoint)?.probes.rtt());
-        rtt.map_or(most / 2, |rtt| (rtt * 2).clamp(least, most))
     }
 
     /// The condition of the active path.
@@ -396,7 +386,7 @@ impl PeerState {
         self.endpoint.is_some() && self.published_mtu != self.mtu()
     }
 
-    fn active_candidate(&self) -> Option<&Candidate> {
+    pub(super) fn active_candidate(&self) -> Option<&Candidate> {
         self.candidates.get(self.endpoint?)
     }
 
@@ -410,7 +400,7 @@ impl PeerState {
     /// The size of the next liveness probe. It is short after an unanswered probe, or if no large packet can have been
     /// sent since the last full-sized one.
     pub(super) fn watched_size(&mut self, now: Instant) -> usize {
-        let is_first = self.liveness.silence(now).is_none_or(|(_, waited)| waited.is_zero());
+        let is_first = self.liveness.is_first_probe();
         let sent = self.shared.traffic.sent_bytes.load(Relaxed);
         let may_be_large = sent.saturating_sub(self.sized_at) > MIN_MTU as u64;
         let in_use = self.endpoint.filter(|_| self.in_use && is_first && may_be_large);
@@ -496,12 +486,6 @@ impl PeerState {
         }
     }
 
-    /// The handshake timeout, with exponential backoff per pass over all endpoints.
-    pub(super) fn handshake_backoff(&self) -> Duration {
-        let rounds = self.failures / (self.candidates.iter().count().div_ceil(MAX_HANDSHAKE_ENDPOINTS).max(1) as u32);
-        HANDSHAKE_TIMEOUT * 2_u32.pow(rounds.min(MAX_BACKOFF_EXPONENT))
-    }
-
     /// Whether to stop retrying: no session is required and the queued packets have timed out.
     pub(super) fn gives_up(&self, now: Instant) -> bool {
         let waited = self.wanted_since.map_or(QUEUE_TIMEOUT, |since| now.saturating_duration_since(since));
@@ -511,8 +495,9 @@ impl PeerState {
     pub(super) fn status(&self, epoch: Instant, now: Instant) -> PathStatus {
         let traffic = &self.shared.traffic;
         let heard = Some(self.shared.heard.load(Relaxed)).filter(|milliseconds| *milliseconds > 0);
+        let heard = heard.map(|milliseconds| epoch + Duration::from_millis(milliseconds));
         let state = match (&self.current, &self.attempt) {
-            (Some(_), _) if !self.liveness.is_dead() => PathState::Established,
+            (Some(_), _) if !self.liveness.is_dead() || self.may_be_queued(heard, now) => PathState::Established,
             (None, None) => PathState::Idle,
             _ => PathState::Handshaking,
         };
@@ -531,7 +516,7 @@ impl PeerState {
                 report.or_else(|| candidate.probes.loss())
             }),
             ways: self.candidates.status(),
-            heard: heard.map(|milliseconds| epoch + Duration::from_millis(milliseconds)),
+            heard,
             handshake_age: self.current.as_ref().map(|session| now.saturating_duration_since(session.created)),
             sent_bytes: traffic.sent_bytes.load(Relaxed),
             sent_packets: traffic.sent_packets.load(Relaxed),

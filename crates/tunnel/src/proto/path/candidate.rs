@@ -23,6 +23,9 @@ pub(crate) const LOSS_TRIAL_PROBES: u32 = 24;
 /// chance.
 const MAX_RECOVERED_LOSS: f64 = 0.02;
 
+/// A delay from this length is taken for a queue at a bottleneck, instead of jitter.
+const STANDING_QUEUE: Duration = Duration::from_millis(100);
+
 /// A series of probes in progress.
 #[derive(Debug)]
 struct Trial {
@@ -31,6 +34,7 @@ struct Trial {
     open: u32,
     answered: u32,
     lost: u32,
+    min_rtt: Option<Duration>,
 }
 
 /// Above this loss of short probes, a lost MTU probe may be ordinary loss.
@@ -42,6 +46,8 @@ pub(crate) struct TrialResult {
     pub(crate) at: Instant,
     asked: u32,
     lost: u32,
+    /// The fastest reply of this trial.
+    pub(crate) min_rtt: Option<Duration>,
 }
 
 impl TrialResult {
@@ -103,7 +109,7 @@ impl Candidate {
 
     /// Starts a trial unless one is running.
     pub(crate) fn start_trial(&mut self, probe_count: u32, now: Instant) {
-        let trial = || Trial { next: now, left: probe_count, open: 0, answered: 0, lost: 0 };
+        let trial = || Trial { next: now, left: probe_count, open: 0, answered: 0, lost: 0, min_rtt: None };
         self.trial.get_or_insert_with(trial);
     }
 
@@ -125,17 +131,18 @@ impl Candidate {
 
     /// Records a probe reply.
     pub(crate) fn answered(&mut self, open: PendingProbe, now: Instant) {
-        if open.length > 0 {
-            return self.mtu.answered(open.length, now);
+        match open {
+            PendingProbe { is_late: true, .. } => {}
+            PendingProbe { length: 0, sent, .. } => self.count(Some(now.saturating_duration_since(sent)), now),
+            PendingProbe { length, .. } => self.mtu.answered(length, now),
         }
-        self.count(false, now);
     }
 
     /// Processes timed-out probes.
     pub(crate) fn expire(&mut self, now: Instant) {
         while let Some(lost) = self.probes.expire(now) {
             if lost.length == 0 {
-                self.count(true, now);
+                self.count(None, now);
             } else if self.probes.has_answered(lost.sent) {
                 let lossy = self.probes.loss().is_some_and(|loss| loss >= MTU_LOSS_THRESHOLD);
                 self.mtu.missed(lost.length, lossy, now);
@@ -145,14 +152,17 @@ impl Candidate {
         }
     }
 
-    fn count(&mut self, lost: bool, now: Instant) {
+    /// Counts a probe of the trial. It has no `rtt` if it was lost.
+    fn count(&mut self, rtt: Option<Duration>, now: Instant) {
         let Some(trial) = &mut self.trial else { return };
         trial.open = trial.open.saturating_sub(1);
-        trial.lost += u32::from(lost);
-        trial.answered += u32::from(!lost);
+        trial.lost += u32::from(rtt.is_none());
+        trial.answered += u32::from(rtt.is_some());
+        trial.min_rtt = trial.min_rtt.into_iter().chain(rtt).min();
         let hopeless = trial.answered == 0 && trial.lost >= MAX_TRIAL_LOSSES;
         if hopeless || trial.left + trial.open == 0 {
-            let verdict = TrialResult { at: now, asked: trial.answered + trial.lost, lost: trial.lost };
+            let asked = trial.answered + trial.lost;
+            let verdict = TrialResult { at: now, asked, lost: trial.lost, min_rtt: trial.min_rtt };
             (self.verdict, self.trial) = (Some(verdict), None);
             if verdict.lost < verdict.asked && !self.is_enough(verdict) {
                 self.start_trial(self.validation_probes(), now);
@@ -172,7 +182,18 @@ impl Candidate {
         let loss = 1.0 - (1.0 - share).sqrt();
         let is_valid =
             self.is_enough(verdict) && verdict.lost < verdict.asked && (!self.loses || loss < MAX_RECOVERED_LOSS);
-        is_valid.then(|| cost(self.probes.min_rtt(), loss))
+        is_valid.then(|| cost(self.tried_rtt(verdict), loss))
+    }
+
+    /// The round-trip time to compare with other paths. Earlier samples hide scheduling delays, but would also hide a
+    /// queue that has built up since.
+    pub(crate) fn tried_rtt(&self, verdict: TrialResult) -> Option<Duration> {
+        verdict.min_rtt.filter(|rtt| self.is_queued(*rtt)).or(self.probes.min_rtt())
+    }
+
+    /// Whether a round trip of `rtt` means a standing queue on this path.
+    pub(crate) fn is_queued(&self, rtt: Duration) -> bool {
+        self.probes.queueing(rtt) >= STANDING_QUEUE
     }
 
     pub(crate) fn status(&self) -> CandidateStatus {

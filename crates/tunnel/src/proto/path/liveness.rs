@@ -1,7 +1,7 @@
 //! Dead peer detection.
 //!
 //! Unanswered probes are retried quickly, so a single loss is harmless. A peer is dead after [`DEAD_PEER_TIMEOUT`] without a
-//! reply, and is probed until it recovers. Time during which this node was stalled does not count.
+//! reply, and is probed until it recovers. Neither a slow path's round trip nor a stall of this node counts.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The probe interval for a dead peer.
 const DEAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Long enough for several probes on the slowest path.
+/// Long enough for several probes.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A timer that fires this late indicates a local stall.
 const STALL: Duration = Duration::from_millis(200);
@@ -25,6 +25,8 @@ pub(crate) struct Liveness {
     latest: Option<Instant>,
     /// Local stall time since the first unanswered probe.
     stalled: Duration,
+    /// The part of the wait for a reply that the path's round-trip time explains.
+    slack: Duration,
     dead: bool,
 }
 
@@ -40,7 +42,7 @@ impl Liveness {
     /// Schedules an immediate probe, unless one is due soon.
     pub(crate) fn begin(&mut self, now: Instant) {
         if self.at.is_none_or(|at| at > now + PROBE_INTERVAL) {
-            *self = Self { at: Some(now), dead: self.dead, ..Self::default() };
+            *self = Self { at: Some(now), dead: self.dead, slack: self.slack, ..Self::default() };
         }
     }
 
@@ -52,6 +54,15 @@ impl Liveness {
     /// The send time of the first unanswered probe and the time waited since.
     pub(crate) fn silence(&self, now: Instant) -> Option<(Instant, Duration)> {
         Some((self.unanswered_since?, self.waited(now)))
+    }
+
+    pub(crate) const fn set_slack(&mut self, slack: Duration) {
+        self.slack = slack;
+    }
+
+    /// Whether the latest probe is the only unanswered one.
+    pub(crate) fn is_first_probe(&self) -> bool {
+        self.unanswered_since.is_none_or(|since| Some(since) == self.latest)
     }
 
     /// Marks the peer as alive.
@@ -99,12 +110,12 @@ impl Liveness {
         true
     }
 
-    /// Time spent waiting for a reply, excluding stalls.
+    /// Time spent waiting for a reply, excluding stalls and slack.
     fn waited(&self, now: Instant) -> Duration {
         let unanswered_since = self
             .unanswered_since
             .map_or(Duration::ZERO, |unanswered_since| now.saturating_duration_since(unanswered_since));
-        unanswered_since.saturating_sub(self.stalled)
+        unanswered_since.saturating_sub(self.stalled + self.slack)
     }
 }
 
@@ -151,6 +162,17 @@ mod tests {
             "then it is silent again"
         );
         assert!(!liveness.is_dead());
+    }
+
+    #[test]
+    fn a_slow_round_trip_does_not_count() {
+        let (mut liveness, start, slack) = (Liveness::default(), Instant::now(), Duration::from_secs(3));
+        liveness.set_slack(slack);
+        liveness.begin(start);
+        watch_for(&mut liveness, start, Duration::ZERO, start + slack + DEAD_PEER_TIMEOUT - REPEAT);
+        assert!(!liveness.is_dead());
+        watch_for(&mut liveness, start, Duration::ZERO, start + slack + DEAD_PEER_TIMEOUT);
+        assert!(liveness.is_dead());
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub(crate) mod mtu;
 pub(crate) mod ports;
 pub(crate) mod probes;
 pub(crate) mod selection;
+mod timers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -282,6 +283,6 @@ impl PeerState {
     pub(crate) fn monitor_briefly(&mut self, now: Instant) {
         self.start_monitoring(now);
         self.liveness.probe_now(now);
-        self.monitored_until = Some(now + liveness::DEAD_PEER_TIMEOUT);
+        self.monitored_until = Some(now + liveness::DEAD_PEER_TIMEOUT + self.slack());
     }
 }

@@ -24,16 +24,19 @@ const EXTENDED_LEN: usize = 48;
 
 /// The timeout until the round-trip time is known.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bounds of the timeout, which is four round trips. The minimum allows for scheduling delays.
+/// Bounds of the timeout, which is four round trips. The minimum allows for scheduling delays, and the maximum gives way
+/// to two round trips on a slower path.
 const TIMEOUT_BOUNDS: [Duration; 2] = [Duration::from_millis(150), Duration::from_secs(2)];
-/// Maximum outstanding probes per path: enough for a trial on a slow one.
+/// Maximum outstanding probes per path, and as many that timed out: enough for a trial on a slow path.
 const MAX_OPEN: usize = 64;
 /// Minimum samples for a reliable loss estimate.
 const MIN_LOSS_SAMPLES: u32 = 16;
 /// Samples per minimum-RTT window: a few seconds on an active path.
 const RTT_WINDOW: u32 = 16;
-/// Maximum timed-out probes whose late replies are recognised.
-const MAX_LATE: usize = 8;
+/// A later reply comes from a peer that was suspended, and says nothing about the path.
+const MAX_RTT: Duration = Duration::from_secs(10);
+/// Above this round-trip time, a much lower sample means that a queue has drained.
+const DRAINED_RTT: Duration = Duration::from_millis(50);
 /// Size of the loss window.
 const LOSS_WINDOW: u32 = 32;
 
@@ -169,20 +172,24 @@ pub(crate) struct PendingProbe {
     pub(crate) sent: Instant,
     /// The packet size being tested, or 0 for a short probe.
     pub(crate) length: usize,
+    /// It has timed out, and was counted as lost.
+    pub(crate) is_late: bool,
 }
 
 /// Probe state and statistics of one path.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     open: VecDeque<PendingProbe>,
-    /// Tokens of short probes that timed out.
-    late: VecDeque<u64>,
+    /// Probes that timed out.
+    late: VecDeque<PendingProbe>,
     /// One bit per short probe, newest lowest, set if lost.
     outcomes: u32,
     outcome_count: u32,
     rtt: Option<Duration>,
     /// Minimum RTT of the current and previous windows, which excludes scheduling delays.
     min_rtt: [Option<Duration>; 2],
+    /// The lowest sample of all, which excludes queueing.
+    floor: Option<Duration>,
     samples: u32,
     jitter: Duration,
     /// Send time and RTT of the newest answered probe.
@@ -196,34 +203,45 @@ impl Probes {
         while self.open.len() >= MAX_OPEN {
             self.open.pop_front();
         }
-        self.open.push_back(PendingProbe { token, sent: now, length });
+        self.open.push_back(PendingProbe { token, sent: now, length, is_late: false });
     }
 
-    /// Records a reply and returns its probe, if it was outstanding here.
+    /// Records a reply and returns its probe, if it was sent here. A late reply counts too, because the timeout could
+    /// not otherwise grow with the round-trip time.
     pub(crate) fn handle_probe_reply(&mut self, token: u64, now: Instant) -> Option<PendingProbe> {
-        if let Some(place) = self.late.iter().position(|late| *late == token) {
-            // The probe was not lost; a busy peer replied late.
-            self.late.remove(place);
-            self.outcomes &= self.outcomes.saturating_sub(1);
+        let take = |probes: &mut VecDeque<PendingProbe>| {
+            let place = probes.iter().position(|probe| probe.token == token)?;
+            probes.remove(place)
+        };
+        let probe = take(&mut self.open).or_else(|| take(&mut self.late))?;
+        match (probe.length, probe.is_late) {
+            (0, true) => self.outcomes &= self.outcomes.saturating_sub(1),
+            (0, false) => self.note_outcome(false),
+            _ => {}
         }
-        let place = self.open.iter().position(|open| open.token == token)?;
-        let open = self.open.remove(place)?;
-        let sample = now.saturating_duration_since(open.sent);
-        // The gains of RFC 6298 and RFC 3550.
+        let sample = now.saturating_duration_since(probe.sent);
+        if sample > MAX_RTT {
+            return None;
+        }
+        self.record_rtt(sample, probe.is_late);
+        self.newest = self.newest.max(Some((probe.sent, sample)));
+        self.answered = Some(now);
+        Some(probe)
+    }
+
+    /// Smooths with the gains of RFC 6298 and RFC 3550. A queue that fills or drains changes the round-trip time faster
+    /// than those can follow, so such a sample replaces the average.
+    fn record_rtt(&mut self, sample: Duration, is_late: bool) {
         let rtt = self.rtt.unwrap_or(sample);
+        let has_drained = rtt > DRAINED_RTT && sample < rtt / 4;
         self.jitter = (self.jitter * 15 + sample.abs_diff(rtt)) / 16;
-        self.rtt = Some((rtt * 7 + sample) / 8);
+        self.rtt = Some(if is_late || has_drained { sample } else { (rtt * 7 + sample) / 8 });
+        self.floor = Some(self.floor.map_or(sample, |floor| floor.min(sample)));
         if self.samples.is_multiple_of(RTT_WINDOW) {
             self.min_rtt = [None, self.min_rtt[0]];
         }
         self.samples = self.samples.wrapping_add(1);
         self.min_rtt[0] = Some(self.min_rtt[0].map_or(sample, |min_rtt| min_rtt.min(sample)));
-        self.newest = self.newest.max(Some((open.sent, sample)));
-        self.answered = Some(now);
-        if open.length == 0 {
-            self.note_outcome(false);
-        }
-        Some(open)
     }
 
     /// Removes and returns one timed-out probe.
@@ -232,11 +250,11 @@ impl Probes {
         let lost = self.open.pop_front_if(|open| now.saturating_duration_since(open.sent) >= timeout)?;
         if lost.length == 0 {
             self.note_outcome(true);
-            self.late.push_back(lost.token);
-            if self.late.len() > MAX_LATE {
-                self.late.pop_front();
-            }
         }
+        if self.late.len() >= MAX_OPEN {
+            self.late.pop_front();
+        }
+        self.late.push_back(PendingProbe { is_late: true, ..lost });
         Some(lost)
     }
 
@@ -248,7 +266,17 @@ impl Probes {
     /// The probe timeout.
     pub(crate) fn timeout(&self) -> Duration {
         let [min, max] = TIMEOUT_BOUNDS;
-        self.rtt.map_or(INITIAL_TIMEOUT, |rtt| (rtt * 4).clamp(min, max))
+        self.expected_rtt().map_or(INITIAL_TIMEOUT, |rtt| (rtt * 4).clamp(min, max).max(rtt * 2))
+    }
+
+    /// The round-trip time that timers should expect: the average, or the newest sample while a queue grows.
+    pub(crate) fn expected_rtt(&self) -> Option<Duration> {
+        self.rtt.max(self.newest.map(|(_, sample)| sample))
+    }
+
+    /// The part of `rtt` that this path has been seen to do without.
+    pub(crate) fn queueing(&self, rtt: Duration) -> Duration {
+        self.floor.map_or(Duration::ZERO, |floor| rtt.saturating_sub(floor))
     }
 
     /// Whether a probe sent at or after `since` was answered.
@@ -355,8 +383,21 @@ mod tests {
         assert_eq!(late, start + TIMEOUT_BOUNDS[0]);
         assert!(probes.expire(late).is_some());
         assert_eq!((probes.loss(), probes.rtt()), (Some(0.5), Some(Duration::from_millis(8))));
-        assert!(probes.handle_probe_reply(2, late).is_none());
+        assert!(probes.handle_probe_reply(2, late).is_some_and(|probe| probe.is_late));
         assert_eq!(probes.loss(), Some(0.0), "it was only late");
+    }
+
+    #[test]
+    fn the_timeout_follows_a_queue_up_and_down() {
+        let (mut now, mut probes) = (Instant::now(), Probes::default());
+        let timeouts = [1, 3000, 3000, 60_000, 1].map(|rtt| {
+            probes.record_sent(rtt, 0, now);
+            now += Duration::from_millis(rtt);
+            probes.expire(now);
+            probes.handle_probe_reply(rtt, now);
+            probes.timeout().as_millis()
+        });
+        assert_eq!(timeouts, [150, 6000, 6000, 6000, 150]);
     }
 
     #[test]

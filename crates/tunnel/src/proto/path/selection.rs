@@ -91,7 +91,7 @@ impl ProbeReason {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ActivePath {
     pub(crate) endpoint: Option<Endpoint>,
-    /// The send time of the first unanswered probe and the time waited since.
+    /// The send time of the first unanswered probe and the time waited since, beyond a slow path's round trip.
     pub(crate) silence: Option<(Instant, Duration)>,
     /// The loss ratio.
     pub(crate) loss: f64,
@@ -331,7 +331,7 @@ impl PathSelector {
 
     fn fail_over(&self, in_use: ActivePath, since: Instant, waited: Duration, now: Instant) -> Choice {
         let answers = |candidate: &&Candidate| match in_use.endpoint {
-            None => now.checked_sub(TRIAL_LIFETIME).is_none_or(|since| candidate.probes.has_answered(since)),
+            None => candidate.probes.answered_for(now).is_some_and(|age| age <= TRIAL_LIFETIME),
             Some(_) => !in_use.is_on(candidate) && candidate.probes.has_answered(since),
         };
         let price = |candidate: &Candidate| {
@@ -378,9 +378,6 @@ impl PathSelector {
         let is_new = self.taken.is_some_and(|taken| now.saturating_duration_since(taken) < stay);
         let Some(present) = self.get(endpoint).filter(|_| !is_new) else { return Choice::Stay };
         let mtu_penalty = if present.mtu.is_below_minimum() { 2.0 } else { 1.0 };
-        // Lower loss is ordinary congestion.
-        let loss = if in_use.loss >= LOSS_THRESHOLD { in_use.loss } else { 0.0 };
-        let price = cost(present.probes.min_rtt(), loss) * mtu_penalty;
         // A path that includes all the current relays cannot be better.
         let passes = |candidate: &Candidate| present.via.iter().all(|relay| candidate.via.contains(relay));
         let is_other = |candidate: &&Candidate| {
@@ -396,7 +393,11 @@ impl PathSelector {
         let fresh = tried.filter_map(|candidate| {
             let verdict =
                 candidate.verdict.filter(|verdict| now.saturating_duration_since(verdict.at) < TRIAL_LIFETIME)?;
-            Some((candidate, candidate.tried_cost(verdict)? * self.load_factor(candidate)))
+            Some((
+                candidate,
+                candidate.tried_cost(verdict)? * self.load_factor(candidate),
+                candidate.tried_rtt(verdict)?,
+            ))
         });
         // Whatever its round-trip time, since a stream adds head-of-line blocking.
         let restores_udp = |candidate: &Candidate| {
@@ -405,10 +406,15 @@ impl PathSelector {
         };
         let best =
             fresh.min_by(|one, other| restores_udp(other.0).cmp(&restores_udp(one.0)).then(one.1.total_cmp(&other.1)));
-        let Some((best, found)) = best else { return Choice::Stay };
+        let Some((best, found, rtt)) = best else { return Choice::Stay };
         if restores_udp(best) {
             return Choice::Take(best.endpoint, format!("{} is now reachable over UDP", best.name()));
         }
+        // Lower loss is ordinary congestion. So is any loss at a full queue that the other path passes too, such as the
+        // uplink's, where short probes are dropped less often than data.
+        let shares_queue = [present.probes.expected_rtt().unwrap_or_default(), rtt].map(|rtt| present.is_queued(rtt));
+        let is_lossy = in_use.loss >= LOSS_THRESHOLD && shares_queue != [true; 2];
+        let price = cost(present.probes.min_rtt(), if is_lossy { in_use.loss } else { 0.0 }) * mtu_penalty;
         let avoids_relay = best.is_direct() && !present.is_direct();
         let bound = if avoids_relay { price * DIRECT_PREFERENCE } else { price / SWITCH_RATIO };
         if found >= bound {
@@ -418,11 +424,11 @@ impl PathSelector {
             format!("{} is now reachable without a relay", best.name())
         } else if present.mtu.is_below_minimum() {
             format!("the path MTU to {} is below 1,280 bytes; switched to {}", present.name(), best.name())
-        } else if in_use.loss >= LOSS_THRESHOLD {
+        } else if is_lossy {
             format!("{} loses {:.0}% of packets; switched to {}", present.name(), in_use.loss * 100.0, best.name())
         } else {
             let [slow, fast] =
-                [present, best].map(|candidate| candidate.probes.min_rtt().unwrap_or_default().as_secs_f64() * 1000.0);
+                [present.probes.min_rtt().unwrap_or_default(), rtt].map(|rtt| rtt.as_secs_f64() * 1000.0);
             format!("RTT via {} is {slow:.1} ms; switched to {} ({fast:.1} ms)", present.name(), best.name())
         };
         Choice::Take(best.endpoint, reason)

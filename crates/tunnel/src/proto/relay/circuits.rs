@@ -29,8 +29,10 @@ const SEEK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF_EXPONENT: u32 = 6;
 /// Maximum candidate routes per search.
 const MAX_OFFERED: usize = 16;
-/// Initial retry interval of an open request, doubled each time.
+/// Initial retry interval of an open request, doubled each time. A known round-trip time that is longer replaces it.
 const INITIAL_RETRY: Duration = Duration::from_millis(100);
+/// Each unanswered circuit doubles that interval for the next one, this often, since a later hop may be slow.
+const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 /// Maximum unanswered open requests.
 const MAX_TRIES: u32 = 5;
 /// After this many a replacement is sought, and the circuit is abandoned if its first relay is unreachable.
@@ -84,6 +86,8 @@ pub(crate) struct PeerCircuits {
     sought: Option<Instant>,
     /// Searches since relays became necessary.
     searches: u32,
+    /// Circuits that were requested from a reachable relay and never answered, since the last one opened.
+    timeouts: u32,
     needed: Option<Instant>,
     check_at: Option<Instant>,
     /// The last rejection, while no circuit is open.
@@ -213,16 +217,18 @@ impl Machine {
         let is_far = |circuit: &Circuit| circuit.via.first().is_none_or(|first| self.neighbour(*first).is_none());
         let Some(state) = self.peers.get(&id) else { return };
         let due = state.relaying.circuits.iter().filter(|circuit| circuit.next <= now);
-        let due: Vec<(Label, bool)> = due.map(|circuit| (circuit.label, is_far(circuit))).collect();
+        let due: Vec<_> =
+            due.map(|circuit| (circuit.label, is_far(circuit), self.circuit_rtt(state, circuit))).collect();
         let Some(relaying) = self.peers.get_mut(&id).map(|state| &mut state.relaying) else { return };
-        let (mut messages, mut failed) = (Vec::new(), Vec::new());
-        for (label, is_far) in due {
+        let (mut messages, mut failed, doublings) = (Vec::new(), Vec::new(), relaying.timeouts);
+        for (label, is_far, rtt) in due {
             let Some(circuit) = relaying.get_mut(label) else { continue };
             if circuit.tries >= if is_far { SUSPECT_TRIES } else { MAX_TRIES } {
                 failed.push(label);
+                relaying.timeouts = MAX_TIMEOUT_DOUBLINGS.min(relaying.timeouts + u32::from(!is_far));
                 continue;
             }
-            circuit.next = now + INITIAL_RETRY * 2_u32.pow(circuit.tries);
+            circuit.next = now + (INITIAL_RETRY * 2_u32.pow(circuit.tries + doublings)).max(rtt);
             circuit.tries += 1;
             messages.push((label, circuit.via.clone()));
         }
@@ -230,6 +236,13 @@ impl Machine {
         for (label, via) in messages {
             self.send_open_request(id, label, &via, now);
         }
+    }
+
+    /// The round-trip time of a circuit, or of its first hop until the circuit has been measured.
+    fn circuit_rtt(&self, state: &PeerState, circuit: &Circuit) -> Duration {
+        let own = state.candidates.iter().find(|candidate| candidate.endpoint.label == Some(circuit.label));
+        let first_hop = || self.peers.get(circuit.via.first()?)?.expected_rtt();
+        own.and_then(|candidate| candidate.probes.expected_rtt()).or_else(first_hop).unwrap_or_default()
     }
 
     fn send_open_request(&mut self, id: PeerId, label: Label, via: &[PeerId], now: Instant) {
@@ -262,7 +275,7 @@ impl Machine {
         circuit.fanout.renew();
         let via = circuit.via.clone();
         let candidate = Endpoint { label: Some(label), ..hop };
-        state.relaying.refused = None;
+        (state.relaying.refused, state.relaying.timeouts) = (None, 0);
         state.candidates.learn(candidate, via, device_mtu, now).load = load;
         self.update_label(label);
         if !is_new {

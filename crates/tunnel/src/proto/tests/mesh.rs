@@ -63,6 +63,10 @@ pub(crate) struct Mesh {
     /// Blocked (source, destination) pairs.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     pub(crate) links: BTreeMap<(usize, usize), Link>,
+    /// The time that a packet waits in each node's uplink, which all of the node's paths share.
+    pub(crate) queues: BTreeMap<usize, Duration>,
+    /// When the last packet leaves each uplink. A shrinking queue does not reorder.
+    departures: BTreeMap<usize, Instant>,
     flights: Vec<InFlight>,
     offers: Vec<(usize, PeerId)>,
     rng: fastrand::Rng,
@@ -83,6 +87,8 @@ impl Mesh {
             nat_states: nats.iter().map(|_| NatState { next_port: 20_000, ..NatState::default() }).collect(),
             cut: BTreeSet::new(),
             links: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            departures: BTreeMap::new(),
             flights: Vec::new(),
             offers: Vec::new(),
             rng: fastrand::Rng::with_seed(seed),
@@ -258,7 +264,9 @@ impl Mesh {
         if lost || self.cut.contains(&(from, target)) {
             return;
         }
-        let at = self.now + Duration::from_millis(link.delay_ms);
+        let departure = self.departures.entry(from).or_insert(self.now);
+        *departure = (self.now + self.queues.get(&from).copied().unwrap_or_default()).max(*departure);
+        let at = *departure + Duration::from_millis(link.delay_ms);
         self.flights.push(InFlight { at, from: source, to, datagram });
     }
 

@@ -5,5 +5,6 @@ mod key_exchange;
 mod mesh;
 mod paths;
 mod sessions;
+mod slow_links;
 pub(crate) mod two_nodes;
 mod updates;
