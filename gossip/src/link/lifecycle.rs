@@ -66,6 +66,13 @@ impl Gossip {
         }
     }
 
+    /// Sets the link's current round-trip time, including queues, which its timeouts follow. It is not published.
+    pub fn set_link_delay(&mut self, peer: PeerId, rtt: Duration) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.liveness.set_rtt(rtt);
+        }
+    }
+
     /// When to call [`Gossip::handle_timeout`] next.
     #[must_use]
     pub const fn poll_timeout(&self) -> Option<Instant> {

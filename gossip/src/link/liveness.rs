@@ -14,6 +14,12 @@ use crate::limits::{
 /// The extension of the idle timeout as a multiple of the grace period. Redialling costs far more than waiting.
 const IDLE_GRACE_FACTOR: u32 = 3;
 
+/// The round-trip time that the fixed timeouts cover.
+const COVERED_RTT: Duration = Duration::from_millis(250);
+
+/// Keeps a neighbour that delays its acknowledgements from postponing failure detection without end.
+const MAX_SLACK: Duration = Duration::from_secs(8);
+
 /// The heartbeat interval. Either end may extend it alone, because the other then sends heartbeats of its own.
 pub(super) fn heartbeat_interval(grace: Duration) -> Duration {
     HEARTBEAT + grace / 2
@@ -46,6 +52,8 @@ pub(crate) struct Liveness {
     grace: Duration,
     /// Replaces `grace` at the next activity. Shortening it earlier could time out a link that was never probed.
     next_grace: Duration,
+    /// Extends the timeouts of a slow link.
+    slack: Duration,
 }
 
 impl Liveness {
@@ -60,6 +68,7 @@ impl Liveness {
             passive,
             grace: Duration::ZERO,
             next_grace: Duration::ZERO,
+            slack: Duration::ZERO,
         }
     }
 
@@ -69,6 +78,15 @@ impl Liveness {
 
     pub(crate) fn set_grace(&mut self, grace: Duration) {
         (self.grace, self.next_grace) = (self.grace.max(grace), grace);
+    }
+
+    /// Allows two round trips, which is what a reply takes if the first request is lost.
+    pub(crate) fn set_rtt(&mut self, rtt: Duration) {
+        self.slack = rtt.saturating_sub(COVERED_RTT).saturating_mul(2).min(MAX_SLACK);
+    }
+
+    pub(crate) const fn slack(&self) -> Duration {
+        self.slack
     }
 
     /// Extends the timeouts by a local stall.
@@ -117,16 +135,17 @@ impl Liveness {
     }
 
     fn silent_at(&self) -> Instant {
-        self.last_received + LINK_IDLE_TIMEOUT + self.grace * IDLE_GRACE_FACTOR
+        self.last_received + LINK_IDLE_TIMEOUT + self.grace * IDLE_GRACE_FACTOR + self.slack
     }
 
     fn down_at(&self) -> Instant {
-        self.last_received + HEARTBEAT + HEARTBEAT_TIMEOUT + self.grace
+        self.last_received + HEARTBEAT + HEARTBEAT_TIMEOUT + self.grace + self.slack
     }
 
     /// Probing ends when the driver has been told to close the link.
     fn probe_at(&self) -> Option<Instant> {
-        (!self.silent).then(|| self.next_probe.max(self.last_received + HEARTBEAT + HEARTBEAT_SLACK + self.grace))
+        let overdue = self.last_received + HEARTBEAT + HEARTBEAT_SLACK + self.grace + self.slack / 2;
+        (!self.silent).then(|| self.next_probe.max(overdue))
     }
 }
 
@@ -199,6 +218,17 @@ mod tests {
         assert_eq!([liveness.down_at(), liveness.silent_at()], [start + 8000 * MS, start + 22_000 * MS]);
         liveness.on_activity(start);
         assert_eq!([liveness.down_at(), liveness.silent_at()], [start + 4000 * MS, start + 10_000 * MS]);
+    }
+
+    #[test]
+    fn timeouts_follow_the_round_trip_time_up_to_a_limit() {
+        let start = Instant::now();
+        let mut liveness = Liveness::new(start, start, false);
+        let down_after = [200, 2250, 60_000, 1].map(|rtt| {
+            liveness.set_rtt(rtt * MS);
+            (liveness.down_at() - start).as_secs()
+        });
+        assert_eq!(down_after, [4, 8, 12, 4]);
     }
 
     #[test]

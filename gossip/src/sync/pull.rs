@@ -184,8 +184,10 @@ impl Gossip {
     /// Abandons pulls that timed out.
     pub(crate) fn drop_late_pulls(&mut self, now: Instant) {
         let late = |(&(origin, from), pull): (&(PeerId, PeerId), &Pull)| {
-            let progress = self.links.get(&from).map_or(pull.since, |link| link.progress.max(pull.since));
-            let late = now >= progress + PULL_TIMEOUT + self.grace() || now >= pull.since + MAX_PULL_DURATION;
+            let link = self.links.get(&from);
+            let progress = link.map_or(pull.since, |link| link.progress.max(pull.since));
+            let deadline = (progress + PULL_TIMEOUT + self.grace()).min(pull.since + MAX_PULL_DURATION);
+            let late = now >= deadline + link.map(|link| link.liveness.slack()).unwrap_or_default();
             late.then_some((origin, from))
         };
         let late: Vec<(PeerId, PeerId)> = self.pulls.iter().filter_map(late).collect();

@@ -50,7 +50,8 @@ pub(super) fn microseconds(duration: Duration) -> u64 {
 
 /// Sends one probe, after a handshake if there is no session. Returns its RTT if it is answered.
 pub(super) async fn probe(node: &NodeHandle, peer: PeerId, transport: Transport) -> Result<Option<Duration>, NodeGone> {
-    let Ok(sending) = timeout(SESSION_TIMEOUT, send(node, peer, transport)).await else { return Ok(None) };
+    let slack = node.slack(peer).await?;
+    let Ok(sending) = timeout(SESSION_TIMEOUT + slack, send(node, peer, transport)).await else { return Ok(None) };
     let (start, end) = sending?;
     let reply = async {
         loop {
@@ -64,7 +65,7 @@ pub(super) async fn probe(node: &NodeHandle, peer: PeerId, transport: Transport)
             }
         }
     };
-    timeout(REPLY_TIMEOUT, reply).await.unwrap_or(Ok(None))
+    timeout(REPLY_TIMEOUT + slack, reply).await.unwrap_or(Ok(None))
 }
 
 /// Returns the times before and after the probe was sent.

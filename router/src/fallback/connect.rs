@@ -8,14 +8,14 @@ use meshwork_wire::PeerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::error::TcpError;
 use super::handshake::{Authenticated, Handshaker, Identified, TlsClient};
 use crate::config::{DEFAULT_PORT, Proxy, Target};
 
-/// For one address up to the end of the TLS handshake, and again for the proof of the secret.
+/// For each round trip: the TCP handshake, a proxy's answer, the TLS handshake and the proof of the secret.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Addresses are tried this far apart until one succeeds, as in Happy Eyeballs (RFC 8305).
@@ -87,15 +87,15 @@ async fn identify(
     target: Target,
     member: Option<PeerId>,
 ) -> Result<Identified, TcpError> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
     let timed_out = || io::Error::from(ErrorKind::TimedOut);
     let socket = match proxy {
         None => {
-            let opened = timeout_at(deadline, open(&target, member.is_some())).await;
+            let opened = timeout(CONNECT_TIMEOUT, open(&target, member.is_some())).await;
             opened.unwrap_or_else(|_| Err(timed_out())).map_err(|error| TcpError::Connect(target.clone(), error))?
         }
         Some(proxy) => {
-            let (opened, address) = (timeout_at(deadline, request(&proxy, &target)).await, proxy.address().clone());
+            let (opened, address) =
+                (timeout(CONNECT_TIMEOUT * 2, request(&proxy, &target)).await, proxy.address().clone());
             match opened.unwrap_or_else(|_| Err(timed_out())) {
                 Ok((socket, 200..=299)) => socket,
                 // tinyproxy answers a wrong password with 401.
@@ -105,7 +105,7 @@ async fn identify(
             }
         }
     };
-    let identified = timeout_at(deadline, client.identify(socket, &target)).await;
+    let identified = timeout(CONNECT_TIMEOUT, client.identify(socket, &target)).await;
     match identified.map_err(|_| TcpError::Tls(target.clone(), timed_out()))?? {
         identified if member.is_some_and(|member| member != identified.peer()) => Err(TcpError::OtherNode(target)),
         identified => Ok(identified),

@@ -129,7 +129,7 @@ impl NodeHandle {
         Ok(applied.await?.await)
     }
 
-    /// Calls a method on another node or on this one.
+    /// Calls a method on another node or on this one. The timeout is extended if the link to that node is slow.
     pub(crate) async fn call<M: Method>(
         &self,
         peer: PeerId,
@@ -137,11 +137,14 @@ impl NodeHandle {
         timeout: Duration,
     ) -> Result<M::Response, RpcError> {
         let request = rpc::Request::new::<M>(&request)?;
-        let started = self.ask(move |node| node.rpc.call(Instant::now(), &mut node.mesh.writer(), peer, request));
-        started.await.map_err(|NodeGone| RpcError::ShuttingDown)??.response::<M>(timeout).await
+        let started = self
+            .ask(move |node| (node.rpc.call(Instant::now(), &mut node.mesh.writer(), peer, request), node.slack(peer)));
+        let (call, slack) = started.await.map_err(|NodeGone| RpcError::ShuttingDown)?;
+        call?.response::<M>(timeout + slack).await
     }
 
     requests! { node;
+        fn slack(peer: PeerId) -> Duration = node.slack(peer);
         fn accept_calls() -> mpsc::Receiver<(Call, Responder)> = node.rpc.accept();
         fn respond(responder: Responder, outcome: Outcome) -> () =
             node.rpc.respond(Instant::now(), &mut node.mesh.writer(), responder, outcome);

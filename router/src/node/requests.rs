@@ -118,7 +118,7 @@ impl Node {
         reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));
         reasons.extend(self.host.faults().chain(self.rollback.fault()));
         reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
-        reasons.extend(paths::report::faults(&self.mesh, self.io.tunnel.active_paths()));
+        reasons.extend(self.path_monitor.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
         reasons.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
         reasons.extend(self.pools.faults());
         reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
@@ -277,6 +277,10 @@ impl Node {
 
     pub(super) fn path(&self, peer: PeerId) -> Option<model::Path> {
         self.describe_paths(vec![self.io.tunnel.path(peer)?]).0.paths.pop()
+    }
+
+    pub(super) fn slack(&self, peer: PeerId) -> Duration {
+        paths::delay::slack(&self.mesh, self.peering.links(), peer, self.io.tunnel.path(peer).as_ref())
     }
 
     /// Also returns the peers whose path starts with TCP.

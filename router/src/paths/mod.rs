@@ -5,9 +5,11 @@
 //! - [`vxlan_peers`], [`vxlan`], [`probe_socket`]: which peers use VXLAN, and the probes that validate it
 //! - [`native`]: routing without encapsulation, where the underlay delivers pod addresses
 //! - [`report`], [`monitor`]: paths in the API and in events
+//! - [`delay`]: the extra time that a peer behind a slow link needs
 //! - [`self_test`], [`capture`]: checks that traffic leaves the host encrypted
 
 mod capture;
+pub(crate) mod delay;
 pub(crate) mod endpoints;
 pub(crate) mod monitor;
 pub(crate) mod nat;

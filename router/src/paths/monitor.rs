@@ -1,22 +1,27 @@
-//! Records path changes as events and tracks the peers with a reduced path MTU.
+//! Records path changes as events, reports missing paths and tracks the peers with a reduced path MTU.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use meshwork_api::event::EventKind;
 use meshwork_api::model::{Path, PathKind};
-use meshwork_tunnel::PathChange;
+use meshwork_tunnel::{PathChange, PathState, PathStatus};
 use meshwork_wire::PeerId;
 
+use super::delay;
 use super::vxlan_peers::VxlanPeers;
 use crate::config::MIN_POD_MTU;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
+use crate::peering::links::Links;
 
 #[derive(Default)]
 pub(crate) struct PathMonitor {
     paths: BTreeMap<PeerId, Path>,
     /// Path MTUs below the pod MTU. Larger packets must be fragmented, which is slower.
     reduced_mtus: BTreeMap<PeerId, u32>,
+    /// The first sample in which each path that is down was seen to be.
+    down_since: BTreeMap<PeerId, Instant>,
 }
 
 impl PathMonitor {
@@ -24,9 +29,25 @@ impl PathMonitor {
         self.paths.values().filter(|path| path.up)
     }
 
+    /// Live peers with which the tunnel cannot complete a handshake. Behind a slow link, that takes several round trips.
+    pub(crate) fn faults(&self, mesh: &Mesh, links: &Links, tunnel: Vec<PathStatus>) -> Vec<String> {
+        let is_failing = |path: &PathStatus| {
+            let down_for = self.down_since.get(&path.peer).map(Instant::elapsed).unwrap_or_default();
+            path.state == PathState::Handshaking
+                && mesh.is_alive(path.peer)
+                && down_for >= delay::slack(mesh, links, path.peer, Some(path)) * 2
+        };
+        let describe = |path: PathStatus| {
+            format!("no path to {}: {}", mesh.nickname_or_id(path.peer), with_nicknames(mesh, &path.reason))
+        };
+        tunnel.into_iter().filter(is_failing).map(describe).collect()
+    }
+
     /// Compares a sample of all paths with the previous one. Returns whether the reduced MTUs changed.
     pub(crate) fn update(&mut self, mesh: &Mesh, sample: Vec<Path>, mtu: u32) -> bool {
         let old = std::mem::replace(&mut self.paths, sample.into_iter().map(|path| (path.peer, path)).collect());
+        let since = |path: &Path| (path.peer, self.down_since.get(&path.peer).copied().unwrap_or_else(Instant::now));
+        self.down_since = self.paths.values().filter(|path| !path.up).map(since).collect();
         for (peer, path) in &self.paths {
             let before = old.get(peer).filter(|before| before.up);
             let (kind, endpoint) = (path.kind, path.endpoint);

@@ -48,12 +48,6 @@ pub(crate) fn direct_endpoint(status: &PathStatus) -> Option<SocketAddr> {
     status.endpoint.filter(|address| is_validated && !is_stream_address(*address))
 }
 
-/// Live peers with which the tunnel cannot complete a handshake.
-pub(crate) fn faults(mesh: &Mesh, tunnel: Vec<PathStatus>) -> impl Iterator<Item = String> {
-    let failing = tunnel.into_iter().filter(|path| path.state == PathState::Handshaking && mesh.is_alive(path.peer));
-    failing.map(|path| format!("no path to {}: {}", mesh.nickname_or_id(path.peer), with_nicknames(mesh, &path.reason)))
-}
-
 /// The VXLAN path if the kernel routes over it, and otherwise the encrypted path, with the reason why VXLAN is not used.
 fn path(mesh: &Mesh, vxlan: &VxlanPeers, vxlan_remote: Option<IpAddr>, status: PathStatus, mtu: u32) -> Path {
     let dead = mesh.gossip().member(status.peer).filter(|member| member.state == MemberState::Dead);

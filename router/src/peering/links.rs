@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use meshwork_gossip::{ActivityMonitor, Gossip};
 use meshwork_tunnel::is_stream_address;
-use meshwork_wire::PeerId;
+use meshwork_wire::{PeerId, record};
 
 use super::control::{LinkId, LinkSender};
 
-/// A link that has been silent for longer gives way to a new link to the same process.
+/// A link that has been silent for longer, plus a round trip, gives way to a new link to the same process.
 const STALE_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) struct Link {
@@ -37,7 +37,7 @@ impl Link {
         if new.run.number != self.sender.run.number {
             return if new.run.started < self.sender.run.started { Verdict::Replace } else { Verdict::Challenge };
         }
-        let is_stale = now.duration_since(self.last_received) > STALE_AFTER;
+        let is_stale = now.duration_since(self.last_received) > STALE_AFTER + self.sender.rtt();
         let [was_tcp, is_tcp] = [&self.sender, new].map(|link| is_stream_address(link.address));
         let is_better = if was_tcp == is_tcp { new.outranks(&self.sender, me) } else { was_tcp };
         if is_stale || is_better { Verdict::Replace } else { Verdict::Close }
@@ -83,6 +83,15 @@ impl Links {
 
     pub(crate) fn last_received(&self, peer: PeerId) -> Option<Instant> {
         self.get(peer).map(|link| link.last_received)
+    }
+
+    /// The round-trip time to a peer. Without a link, it is estimated from the fastest link at either end.
+    pub(crate) fn rtt(&self, gossip: &Gossip, peer: PeerId) -> Duration {
+        self.get(peer).map(|link| link.sender.rtt()).unwrap_or_else(|| {
+            let near = self.by_peer.values().map(|link| link.sender.rtt()).min().unwrap_or_default();
+            let far = gossip.entries_of::<record::Links>(peer).filter_map(|(_, link)| link.rtt_us).min();
+            near + Duration::from_micros(far.unwrap_or_default().into())
+        })
     }
 
     pub(super) fn get(&self, peer: PeerId) -> Option<&Link> {
@@ -135,6 +144,7 @@ impl Links {
         for (peer, link) in &mut self.by_peer {
             if let Some(since) = link.activity.look(now, link.sender.heard()) {
                 link.last_received = link.last_received.max(since);
+                gossip.set_link_delay(*peer, link.sender.rtt());
                 gossip.link_heard(now, *peer, since);
             }
         }

@@ -132,7 +132,7 @@ impl Peering {
         }
         let unidentified = self.links.iter().filter(|(peer, link)| {
             let has_cluster_secret = mesh.trust().secrets().limit(link.sender.key_id).is_some();
-            has_cluster_secret && now > link.since + IDENTIFY_TIMEOUT && mesh.record(*peer).is_none()
+            has_cluster_secret && now > link.since + link.sender.allow(IDENTIFY_TIMEOUT) && mesh.record(*peer).is_none()
         });
         for peer in unidentified.map(|(peer, _)| peer).collect::<Vec<_>>() {
             self.close(now, mesh, peer, "the peer did not identify its cluster", Close::Code(0));
@@ -322,6 +322,7 @@ impl Peering {
         self.neighbours.dialer.linked(now, link.target.as_ref(), peer);
         mesh.gossip_mut().link_up(now, peer, link.key);
         mesh.gossip_mut().link_rtt(now, peer, link.min_rtt());
+        mesh.gossip_mut().set_link_delay(peer, link.rtt());
         link.begin();
         self.links.insert(now, link, self.neighbours.peer_connected(peer));
         // Not rewritten when a link closes, so that an isolated node still has peers to dial after a restart.

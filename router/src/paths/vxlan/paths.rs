@@ -27,9 +27,13 @@ const NEW_PATH_PERIOD: Duration = Duration::from_secs(10);
 /// Probe interval under traffic: its minimum, and its growth per peer.
 const BUSY_INTERVAL: Duration = Duration::from_millis(400);
 const BUSY_INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
-/// Exceeds the round-trip time of any usable path.
+/// The probe timeout, unless two round trips take longer.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A path is down after this much silence beyond the probe interval, which allows two retries.
+/// Timed-out probes whose replies are recognised: 8 s of retries.
+const MAX_LATE: usize = 32;
+/// Caps the timeout after a reply from a peer that was suspended.
+const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A path is down after this much silence beyond the probe interval, which allows two retries. It grows with their timeout.
 const DEAD_PATH_TIMEOUT: Duration = Duration::from_millis(650);
 /// Losses among the last 32 probes at about 8% loss in each direction. Encrypted traffic can avoid such a path by
 /// relay.
@@ -122,8 +126,8 @@ struct VxlanPath {
     path_mtu: PathMtu,
     /// Token, send time and size of the outstanding probe.
     outstanding: Option<(u64, Instant, u32)>,
-    /// Token of the latest probe that timed out.
-    late: Option<u64>,
+    /// Token and send time of the latest probes that timed out.
+    late: VecDeque<(u64, Instant)>,
     /// Loss bitmap of the last 32 probes, the newest in the lowest bit.
     lost: u32,
     rtt: Option<Duration>,
@@ -286,7 +290,7 @@ impl VxlanPath {
             intervals: [IDLE_INTERVAL; 2],
             path_mtu: PathMtu::new(mtu),
             outstanding: None,
-            late: None,
+            late: VecDeque::new(),
             lost: 0,
             rtt: None,
             failures: 0,
@@ -327,15 +331,27 @@ impl VxlanPath {
         if is_new { fast } else { later }
     }
 
+    fn probe_timeout(&self) -> Duration {
+        (self.rtt.unwrap_or_default() * 2).clamp(PROBE_TIMEOUT, MAX_PROBE_TIMEOUT)
+    }
+
+    /// How long after the last reply the path is down.
+    fn dead_after(&self, now: Instant) -> Duration {
+        self.interval(now) + DEAD_PATH_TIMEOUT + (self.probe_timeout() - PROBE_TIMEOUT) * 3
+    }
+
     /// Returns whether the desired kernel state changed.
     fn handle_answer(&mut self, token: u64, now: Instant) -> bool {
-        if self.late.take_if(|late| *late == token).is_some() {
-            // A late reply from a busy peer does not count as loss.
+        let late = self.late.iter().position(|(late, _)| *late == token);
+        if let Some((_, sent)) = late.and_then(|place| self.late.remove(place)) {
+            // A late reply does not count as loss, and shows that the timeout is too short.
             self.lost &= self.lost.saturating_sub(1);
+            self.rtt = Some(now.saturating_duration_since(sent));
         }
         let Some((_, sent, size)) = self.outstanding.take_if(|(outstanding, ..)| *outstanding == token) else {
             return false;
         };
+        let dead_after = self.dead_after(now);
         self.rtt = Some(now.saturating_duration_since(sent));
         self.lost <<= 1;
         let mtu_rose = self.path_mtu.answered(size);
@@ -343,7 +359,7 @@ impl VxlanPath {
         match &mut self.state {
             State::Backoff => false,
             State::Up { since, heard, missed } => {
-                if now.saturating_duration_since(*heard) >= interval + DEAD_PATH_TIMEOUT {
+                if now.saturating_duration_since(*heard) >= dead_after {
                     // The peer's daemon was down, so the losses say nothing about the path.
                     self.lost = 0;
                 }
@@ -381,9 +397,13 @@ impl VxlanPath {
     /// Expires the outstanding probe. Returns whether an active path is suspect, and whether the kernel needs an
     /// update.
     fn expire(&mut self, now: Instant) -> (bool, bool) {
-        let late = self.outstanding.take_if(|(_, sent, _)| now.saturating_duration_since(*sent) >= PROBE_TIMEOUT);
+        let timeout = self.probe_timeout();
+        let late = self.outstanding.take_if(|(_, sent, _)| now.saturating_duration_since(*sent) >= timeout);
         let Some((token, sent, size)) = late else { return (false, false) };
-        self.late = Some(token);
+        if self.late.len() >= MAX_LATE {
+            self.late.pop_front();
+        }
+        self.late.push_back((token, sent));
         if size > self.path_mtu.current {
             // A failed attempt to raise the MTU is not loss.
             return (false, false);
@@ -414,7 +434,7 @@ impl VxlanPath {
     fn handle_timeout(&mut self, now: Instant, witness: impl FnOnce() -> PeerLiveness) -> bool {
         match self.state {
             State::Up { heard, missed: Some(missed), .. }
-                if now.saturating_duration_since(heard) >= self.interval(now) + DEAD_PATH_TIMEOUT =>
+                if now.saturating_duration_since(heard) >= self.dead_after(now) =>
             {
                 let broken = witness().blames_path(missed, now);
                 if broken {
@@ -429,7 +449,9 @@ impl VxlanPath {
                 self.back_off(now);
                 true
             }
-            State::Validating { since, replies: 0 } if now.saturating_duration_since(since) >= CANDIDATE_TIMEOUT => {
+            State::Validating { since, replies: 0 }
+                if now.saturating_duration_since(since) >= CANDIDATE_TIMEOUT.max(self.probe_timeout() * 2) =>
+            {
                 self.next_candidate(now);
                 true
             }
@@ -461,13 +483,11 @@ impl VxlanPath {
             return false;
         }
         let (probe_due, due) = match self.outstanding {
-            Some((_, sent, _)) => (false, sent + PROBE_TIMEOUT),
-            None => (true, now + PROBE_TIMEOUT),
+            Some((_, sent, _)) => (false, sent + self.probe_timeout()),
+            None => (true, now + self.probe_timeout()),
         };
         self.due = match self.state {
-            State::Up { heard, .. } if heard + self.interval(now) + DEAD_PATH_TIMEOUT > now => {
-                due.min(heard + self.interval(now) + DEAD_PATH_TIMEOUT)
-            }
+            State::Up { heard, .. } if heard + self.dead_after(now) > now => due.min(heard + self.dead_after(now)),
             _ => due,
         };
         probe_due

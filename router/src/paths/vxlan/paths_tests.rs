@@ -16,6 +16,9 @@ struct Simulation {
     carries: u32,
     /// Every nth probe is lost; 0 disables loss.
     loses_each: u64,
+    rtt: Duration,
+    /// Arrival time and token of the replies in flight.
+    replies: VecDeque<(Instant, u64)>,
 }
 
 fn address(last: u8) -> IpAddr {
@@ -35,6 +38,8 @@ impl Simulation {
             probes_sent: 0,
             carries: 1500,
             loses_each: 0,
+            rtt: Duration::from_millis(2),
+            replies: VecDeque::new(),
         };
         sim.configure(candidates, inherited);
         sim
@@ -45,11 +50,17 @@ impl Simulation {
         self.paths.configure(wanted, 1400, |_| inherited.map(address), self.now);
     }
 
-    /// Advances from timer to timer. Replies take 2 ms.
+    /// Advances from timer to timer, and delivers the replies in between.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
-        while let Some(due) = self.paths.poll_timeout().filter(|due| *due <= end) {
+        let next =
+            |sim: &Self| sim.paths.poll_timeout().into_iter().chain(sim.replies.front().map(|(at, _)| *at)).min();
+        while let Some(due) = next(self).filter(|due| *due <= end) {
             self.now = self.now.max(due);
+            if let Some((_, token)) = self.replies.pop_front_if(|(at, _)| *at <= due) {
+                self.paths.handle_answer(PEER, token, self.now);
+                continue;
+            }
             let mut token = self.probes_sent;
             let witness = PeerLiveness { heard: self.heard, alive: false, has_detour: true };
             let random = || {
@@ -65,8 +76,7 @@ impl Simulation {
                 let remote = self.paths.standing(PEER).expect("a path").remote;
                 let lost = self.loses_each > 0 && self.probes_sent.is_multiple_of(self.loses_each);
                 if self.alive.contains(&remote) && probe.size <= self.carries && !lost {
-                    self.now += Duration::from_millis(2);
-                    self.paths.handle_answer(probe.to, probe.token, self.now);
+                    self.replies.push_back((self.now + self.rtt, probe.token));
                 }
             }
         }
@@ -85,6 +95,22 @@ impl Simulation {
             assert!(self.now - start < Duration::from_secs(300), "never {wanted}");
         }
         self.now - start
+    }
+}
+
+#[test]
+fn a_slow_path_validates_and_stays_up_while_a_queue_grows_and_drains() {
+    for rtt_ms in [300, 1000, 2500] {
+        let mut sim = Simulation::new(&[1], None);
+        (sim.alive, sim.rtt) = (vec![address(1)], Duration::from_millis(rtt_ms));
+        assert!(sim.until_validated(true) < Duration::from_secs(60), "{rtt_ms} ms");
+        for step in 0..1000 {
+            sim.rtt = Duration::from_millis(rtt_ms + step % 200 * 15);
+            sim.run(Duration::from_millis(100));
+            assert!(sim.proven().is_some(), "{rtt_ms} ms, step {step}");
+        }
+        sim.alive.clear();
+        assert!(sim.until_validated(false) < Duration::from_secs(40), "{rtt_ms} ms");
     }
 }
 

@@ -34,6 +34,9 @@ pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than the proof's timeout, because an authenticated peer may be busy with many connections.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The most that a timeout grows with the round-trip time, which the other end can inflate.
+const MAX_EXTENSION: Duration = Duration::from_secs(12);
+
 /// Capacity of the send queue. Further frames are dropped, and anti-entropy recovers their content.
 pub(super) const OUTGOING_FRAMES: usize = 1024;
 
@@ -314,6 +317,11 @@ impl LinkSender {
         self.connection.rtt()
     }
 
+    /// Extends a timeout by what this link's round-trip time needs.
+    pub(crate) fn allow(&self, limit: Duration) -> Duration {
+        extend(limit, &self.connection)
+    }
+
     /// The lowest round-trip time so far, which is least distorted by load.
     pub(crate) fn min_rtt(&self) -> Duration {
         self.connection.stats().path.min_rtt
@@ -451,13 +459,18 @@ pub(super) fn channel_binding(connection: &Connection, ours: PublicKey) -> Resul
     Ok(Channel { exporter, ours, theirs })
 }
 
+/// Adds three round trips: one for the exchange, and two to detect and repair a loss.
+fn extend(limit: Duration, connection: &Connection) -> Duration {
+    limit + connection.rtt().saturating_mul(3).min(MAX_EXTENSION)
+}
+
 /// Runs a step with a timeout. On failure, closes the connection with the rejection's code, if any.
 async fn with_timeout<T>(
     limit: Duration,
     connection: &Connection,
     step: impl Future<Output = Result<T, LinkError>>,
 ) -> Result<T, LinkError> {
-    let result = timeout(limit, step).await.unwrap_or(Err(LinkError::Slow));
+    let result = timeout(extend(limit, connection), step).await.unwrap_or(Err(LinkError::Slow));
     result.map_err(|error| {
         let error = with_close_reason(connection, error);
         let code = if let LinkError::Refused(refused) = &error { refused.code() } else { 0 };

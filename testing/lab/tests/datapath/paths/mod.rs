@@ -5,6 +5,7 @@ mod failover;
 mod line;
 mod schedules;
 mod sites;
+mod slow_links;
 
 use std::time::Duration;
 
