@@ -1,7 +1,7 @@
 //! Runs many Meshwork hosts on one machine, in network namespaces.
 //!
 //! A [`Lab`] is a fabric namespace that routes between hosts. Each [`Host`] has its own daemon,
-//! state, socket and pods. Tests can partition the network, impair links ([`Link`]), add [`Nat`],
+//! state, socket and pods. Tests can partition the network, impair links ([`Link`]), add [`Nat`] and clouds,
 //! kill or pause daemons, roll back or clone disks ([`Snapshot`]), reboot hosts and [`Capture`]
 //! traffic. [`faults`] injects faults from a seeded schedule.
 //!
@@ -52,6 +52,7 @@ pub use compat::*;
 pub use error::{Error, Result};
 pub use figure::{figure, took, took_within};
 pub use host::binaries::Binaries;
+pub use host::machine::Machine;
 pub use host::pod::Pod;
 pub use host::shell::administer;
 pub use host::snapshot::Snapshot;

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meshwork_lab::topology::{HostNumber, LabName};
 use meshwork_lab::{Lab, Link, Nat, interrupt, say};
 
@@ -20,13 +20,19 @@ pub(crate) fn exit_code(passed: bool) -> ExitCode {
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-pub(crate) fn up(hosts: u16, name: &str, behind: &[(&[String], Nat)]) -> Result<ExitCode> {
+pub(crate) fn up(hosts: u16, name: &str, behind: &[(&[String], Nat)], clouds: &[String]) -> Result<ExitCode> {
     interrupt::end_lab_on_signal(&LabName::new(name)?)?;
+    let number = |host: &String| {
+        let number = HostNumber::parse(host).map(HostNumber::get).filter(|number| *number <= hosts);
+        number.with_context(|| format!("unknown host {host}: expected h1 to h{hosts}"))
+    };
     let mut builder = Lab::build(name)?.hosts(hosts);
     for (host, kind) in behind.iter().flat_map(|(hosts, kind)| hosts.iter().map(move |host| (host, *kind))) {
-        let number = HostNumber::parse(host).filter(|number| number.get() <= hosts);
-        let number = number.with_context(|| format!("unknown host {host}: expected h1 to h{hosts}"))?;
-        builder = builder.nat(number.get(), kind);
+        ensure!(!clouds.contains(host), "{host} cannot be both in a cloud and behind another NAT; omit one option");
+        builder = builder.nat(number(host)?, kind);
+    }
+    for host in clouds {
+        builder = builder.cloud(number(host)?);
     }
     let lab = builder.up()?;
     say!("lab {name}: {hosts} hosts formed a mesh in {:.2} s", lab.formed_in().as_secs_f64());
@@ -42,12 +48,16 @@ pub(crate) fn exec(lab: &str, place: &str, command: &[OsString]) -> Result<ExitC
     let lab = Lab::open(lab)?;
     let (host, pod) = place.split_once('/').map_or((place, None), |(host, pod)| (host, Some(pod)));
     let host = lab.host_named(host)?;
-    let namespace = match pod {
-        Some(pod) => host.pod_namespace(pod)?,
-        None => host.namespace().clone(),
-    };
     let (program, arguments) = command.split_first().context("no command was given")?;
-    let mut inside = namespace.command(program)?;
+    let mut inside = match (pod, host.machine()) {
+        (Some(pod), _) => host.pod_namespace(pod)?.command(program)?,
+        (None, None) => host.namespace().command(program)?,
+        (None, Some(machine)) => {
+            let mut entering = machine.command()?;
+            entering.arg(program);
+            entering
+        }
+    };
     // Only returns when the program cannot be started.
     let error = inside.args(arguments).stdin(std::process::Stdio::inherit()).exec();
     Err(error).with_context(|| format!("cannot run {}", program.to_string_lossy()))

@@ -15,6 +15,11 @@ pub(crate) fn stop(lab: &str, host: &str) -> Result<()> {
     let lab = Lab::open(lab)?;
     let host = lab.host_named(host)?;
     let name = host.number();
+    if let Some(machine) = host.machine() {
+        machine.run("systemctl stop meshwork")?;
+        say!("stopped meshd on {name}");
+        return Ok(());
+    }
     let pid = running(host).with_context(|| format!("meshd is not running on {name}; run `meshlab start {name}`"))?;
     process::signal(pid, Signal::Term)?;
     // A process loses its command line before it closes its files.
@@ -33,7 +38,12 @@ pub(crate) fn start(lab: &str, host: &str) -> Result<()> {
     ensure!(running(host).is_none(), "meshd is already running on {name}; run `meshlab stop {name}` first");
     // The flags that `meshlab up` passes.
     let first = HostNumber::FIRST.address4().to_string();
-    host.start_with(&if name == HostNumber::FIRST { ["--ipam-init", "seed"] } else { ["--peer", &first] })?;
+    match host.machine() {
+        Some(machine) => drop(machine.run("systemctl start meshwork")?),
+        None => {
+            host.start_with(&if name == HostNumber::FIRST { ["--ipam-init", "seed"] } else { ["--peer", &first] })?
+        }
+    }
     eventually(TIMEOUT, &format!("meshd on {name} to answer"), || {
         if let Ok(status) = host.wait_for_exit(Duration::ZERO) {
             return Err(Error::DaemonEnded { host: name.to_string(), status, log: host.log_tail() });

@@ -59,6 +59,9 @@ enum Command {
         /// Put a host behind a symmetric NAT (repeatable).
         #[arg(long, value_name = "HOST")]
         symmetric_nat: Vec<String>,
+        /// Put a host in a cloud of its own, behind 1:1 NAT (repeatable).
+        #[arg(long, value_name = "HOST")]
+        cloud: Vec<String>,
         #[command(flatten)]
         lab: LabArg,
     },
@@ -130,7 +133,7 @@ enum Command {
     Heal(LabArg),
     /// List labs with their hosts and pods.
     Ls,
-    /// Build a three-host mesh and check connectivity, encryption and recovery.
+    /// Join two clouds and a dial-out site by token, and check encryption, recovery and names.
     ///
     /// Set KEEP=1 to leave the lab running afterwards.
     Demo,
@@ -337,8 +340,8 @@ fn dispatch(rootless: bool, subcommand: Command) -> Result<ExitCode> {
 
 fn run(subcommand: Command) -> Result<ExitCode> {
     match subcommand {
-        Command::Up { hosts, nat, symmetric_nat, lab } => {
-            commands::up(hosts, &lab.lab, &[(&nat, Nat::PortRestricted), (&symmetric_nat, Nat::Symmetric)])
+        Command::Up { hosts, nat, symmetric_nat, cloud, lab } => {
+            commands::up(hosts, &lab.lab, &[(&nat, Nat::PortRestricted), (&symmetric_nat, Nat::Symmetric)], &cloud)
         }
         Command::Down(lab) => done(cleanup::clear(&LabName::new(&lab.lab)?)),
         Command::Exec { host, lab, command } => commands::exec(&lab.lab, &host, &command),

@@ -6,6 +6,7 @@
 
 pub(crate) mod binaries;
 pub mod cni;
+pub(crate) mod machine;
 pub(crate) mod pod;
 pub mod process;
 mod reboot;
@@ -35,8 +36,8 @@ use crate::host::pod::Pod;
 use crate::lab::cleanup::{self, PID_FILE};
 use crate::net::fabric::Fabric;
 use crate::net::namespace::{Namespace, Running};
-use crate::net::nat;
 use crate::net::topology::{HostNumber, LabName};
+use crate::net::{cloud, nat};
 use crate::wait::{Progress, eventually};
 
 /// Timeout for API requests that do not block.
@@ -96,8 +97,13 @@ impl Host {
     /// Returns the host's NAT gateway, if any.
     #[must_use]
     pub fn nat_gateway(&self) -> Option<Namespace> {
-        let nat_gateway = Namespace::existing(self.lab.nat(self.number));
-        nat_gateway.path().exists().then_some(nat_gateway)
+        let names = [self.lab.nat(self.number), self.lab.cloud(self.number)];
+        names.into_iter().map(Namespace::existing).find(|gateway| gateway.path().exists())
+    }
+
+    /// Returns the host's gateway if that does 1:1 NAT.
+    pub(crate) fn cloud_gateway(&self) -> Option<Namespace> {
+        self.nat_gateway().filter(|gateway| gateway.name() == self.lab.cloud(self.number))
     }
 
     /// Returns the directory with the host's files.
@@ -406,9 +412,14 @@ impl Host {
             None => fabric.attach(self.number, &self.namespace),
             Some(nat_gateway) => {
                 fabric.attach(self.number, &nat_gateway)?;
-                nat::attach(&nat_gateway, &self.namespace)
+                self.attach_to(&nat_gateway)
             }
         }
+    }
+
+    fn attach_to(&self, nat_gateway: &Namespace) -> Result<()> {
+        let subnet = if self.cloud_gateway().is_some() { cloud::subnet(self.number) } else { nat::HOME };
+        nat::attach(nat_gateway, &self.namespace, subnet)
     }
 
     /// Creates the host's directory and writes the mesh secret.

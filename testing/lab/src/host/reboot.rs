@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 
 use meshwork_sys::netns;
 
@@ -11,7 +12,7 @@ use crate::lab::Lab;
 use crate::lab::cleanup::{self, PID_FILE};
 use crate::net::link::Link;
 use crate::net::namespace::Namespace;
-use crate::net::nat;
+use crate::net::{cloud, nat};
 
 impl Lab {
     /// Reboots a host: kills its daemon, removes its pods and kernel state, and reconnects its link with the same
@@ -26,11 +27,22 @@ impl Lab {
         let link = self.link_of(number)?;
         Namespace::create(host.namespace().name().to_owned())?;
         if let Some(nat_gateway) = host.nat_gateway() {
-            return nat::attach(&nat_gateway, host.namespace());
+            return host.attach_to(&nat_gateway);
         }
         Link::default().write(&host.directory())?;
         self.fabric().attach(host.number(), host.namespace())?;
         self.link(number, &link)
+    }
+
+    /// Gives a cloud host its second public address, as stopping and starting an instance does, and returns it. The first one,
+    /// which [`Host::underlay`] still returns, no longer answers.
+    ///
+    /// # Errors
+    /// If the host is not in a cloud, or its gateway cannot be changed.
+    pub fn change_public_address(&self, number: u16) -> Result<IpAddr> {
+        let host = self.host(number);
+        let gateway = host.cloud_gateway().ok_or_else(|| Error::Unproven(format!("h{number} is not in a cloud")))?;
+        Ok(cloud::renumber(self.fabric(), &gateway, host.number())?.into())
     }
 
     /// Removes the host's namespaces, link and runtime files.

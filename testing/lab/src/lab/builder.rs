@@ -11,6 +11,7 @@ use crate::host::binaries::Binaries;
 use crate::host::{Host, Settings};
 use crate::lab::Lab;
 use crate::lab::cleanup;
+use crate::net::cloud;
 use crate::net::fabric::Fabric;
 use crate::net::link::Link;
 use crate::net::namespace::Namespace;
@@ -29,6 +30,7 @@ pub struct Builder {
     secrets: Vec<(u16, String)>,
     links: Vec<(u16, Link)>,
     nats: Vec<(u16, Nat)>,
+    clouds: Vec<u16>,
 }
 
 impl Builder {
@@ -43,6 +45,7 @@ impl Builder {
             secrets: Vec::new(),
             links: Vec::new(),
             nats: Vec::new(),
+            clouds: Vec::new(),
         }
     }
 
@@ -102,6 +105,13 @@ impl Builder {
         self
     }
 
+    /// Puts a host in a cloud of its own: behind 1:1 NAT, with only a private address. This overrides [`Self::nat`].
+    #[must_use]
+    pub fn cloud(mut self, number: u16) -> Self {
+        self.clouds.push(number);
+        self
+    }
+
     /// Creates the lab, starts the daemons and waits for the mesh to form.
     ///
     /// # Errors
@@ -142,7 +152,9 @@ impl Builder {
         for host in lab.hosts() {
             Namespace::create(host.namespace().name().to_owned())?;
             let nat = self.nats.iter().find(|(number, _)| *number == host.number().get());
-            if let Some((_, kind)) = nat {
+            if self.clouds.contains(&host.number().get()) {
+                cloud::create(&self.name, host.number())?;
+            } else if let Some((_, kind)) = nat {
                 nat::create(&self.name, host.number(), *kind)?;
             }
             host.attach(lab.fabric())?;

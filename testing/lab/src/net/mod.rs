@@ -1,5 +1,6 @@
 //! The simulated network: namespaces, addressing, link conditions and NAT.
 
+pub(crate) mod cloud;
 pub(crate) mod conditions;
 pub mod emulator;
 pub(crate) mod fabric;

@@ -26,6 +26,16 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 1);
 const PRIVATE: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 2);
 const PREFIX: u8 = 24;
 
+/// The addresses on the link between a gateway and its host.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Subnet {
+    pub(crate) gateway: Ipv4Addr,
+    pub(crate) host: Ipv4Addr,
+}
+
+/// The subnet behind every [`Nat`].
+pub(crate) const HOME: Subnet = Subnet { gateway: GATEWAY, host: PRIVATE };
+
 /// NAT mapping and filtering behaviour (RFC 4787).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nat {
@@ -90,13 +100,13 @@ pub(crate) fn create(lab: &LabName, host: HostNumber, kind: Nat) -> Result<Names
 }
 
 /// Connects a host to its gateway.
-pub(crate) fn attach(gateway: &Namespace, host: &Namespace) -> Result<()> {
+pub(crate) fn attach(gateway: &Namespace, host: &Namespace, subnet: Subnet) -> Result<()> {
     let mut outer = gateway.netlink()?;
     outer.create_veth(&Veth { peer_netns: Some(&host.open()?), ..Veth::new(INSIDE_LINK, HOST_LINK) })?;
-    configure(&mut outer, INSIDE_LINK, GATEWAY)?;
+    configure(&mut outer, INSIDE_LINK, subnet.gateway)?;
     let mut inner = host.netlink()?;
-    configure(&mut inner, HOST_LINK, PRIVATE)?;
-    Ok(inner.replace_route(&Route { gateway: Some(GATEWAY.into()), ..Route::new(Ipv4Net::default().into()) })?)
+    configure(&mut inner, HOST_LINK, subnet.host)?;
+    Ok(inner.replace_route(&Route { gateway: Some(subnet.gateway.into()), ..Route::new(Ipv4Net::default().into()) })?)
 }
 
 /// Removes the link to the host.

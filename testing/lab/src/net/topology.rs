@@ -69,6 +69,11 @@ impl LabName {
         format!("{NAMESPACE_PREFIX}{self}-nat-{host}")
     }
 
+    /// Namespace of a host's 1:1 NAT gateway.
+    pub(crate) fn cloud(&self, host: HostNumber) -> String {
+        format!("{NAMESPACE_PREFIX}{self}-cloud-{host}")
+    }
+
     /// Namespace of a pod on a host.
     #[must_use]
     pub fn pod(&self, host: HostNumber, pod: &str) -> String {
