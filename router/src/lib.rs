@@ -49,6 +49,7 @@ mod pools;
 mod random;
 mod rpc;
 mod runtime_files;
+mod saved_file;
 mod service_proxy;
 pub mod services;
 mod store;

@@ -2,6 +2,7 @@
 //!
 //! The logic is sans-I/O: time and random bytes are arguments. Only [`redeem`] runs a process.
 
+pub mod address;
 pub mod grant;
 pub mod keychain;
 pub mod keyring;

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use meshwork_credentials::address::Scope;
 use meshwork_wire::PeerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -114,12 +115,7 @@ async fn identify(
 
 /// Whether a member may direct this node to an address. Services of this host and its link are off limits.
 pub(super) fn is_remote(address: IpAddr) -> bool {
-    let address = address.to_canonical();
-    let is_link_local = match address {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+    Scope::of(address).is_some()
 }
 
 async fn open(target: &Target, is_from_member: bool) -> io::Result<TcpStream> {

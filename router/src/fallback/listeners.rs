@@ -70,15 +70,17 @@ impl Listeners {
         Self { known: known.collect(), path, saved, is_dirty: false, saving: None }
     }
 
-    /// Advertises this node's listener, or withdraws it. `udp` has the advertised UDP endpoints.
+    /// Advertises this node's listener, or withdraws it. `local` has the host's addresses. Call this after the node's
+    /// record has been published.
     pub(super) fn publish(
         &mut self,
         now: Instant,
         mesh: &mut StoreWriter<'_, super::Fallback>,
         config: Option<&TcpConfig>,
-        udp: &[SocketAddr],
+        local: &[IpAddr],
     ) {
-        match config.and_then(|config| Some(own_targets(config.listen?, &config.advertise, udp))) {
+        let udp = mesh.record(mesh.me()).map_or(&[][..], |record| &record.endpoints);
+        match config.and_then(|config| Some(own_targets(config.listen?, &config.advertise, udp, local))) {
             Some(targets) => {
                 if let Err(error) = mesh.put::<TcpListeners>(now, &(), &ListenerRecord::of(&targets)) {
                     tracing::error!(%error, "failed to publish this node's TCP listener");
@@ -133,13 +135,17 @@ impl Listeners {
     }
 }
 
-fn own_targets(listen: SocketAddr, advertise: &[Target], udp: &[SocketAddr]) -> Vec<Target> {
+/// An advertised UDP endpoint that is not `local` belongs to a NAT, which may forward to any address of its family.
+fn own_targets(listen: SocketAddr, advertise: &[Target], udp: &[SocketAddr], local: &[IpAddr]) -> Vec<Target> {
     if !advertise.is_empty() {
         return advertise.to_vec();
     }
     let mut addresses: Vec<IpAddr> = Vec::new();
-    for address in udp.iter().map(SocketAddr::ip).filter(|address| listen.is_ipv6() || address.is_ipv4()) {
-        let address = if listen.ip().is_unspecified() { address } else { listen.ip() };
+    let is_served = |address: &IpAddr| match listen.ip() {
+        any if any.is_unspecified() => any.is_ipv6() || address.is_ipv4(),
+        one => is_remote(one) && one.is_ipv4() == address.is_ipv4() && !local.contains(address),
+    };
+    for address in std::iter::once(listen.ip()).chain(udp.iter().map(SocketAddr::ip).filter(is_served)) {
         if is_remote(address) && !addresses.contains(&address) {
             addresses.push(address);
         }
@@ -151,6 +157,18 @@ fn own_targets(listen: SocketAddr, advertise: &[Target], udp: &[SocketAddr]) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_listener_behind_nat_is_also_advertised_at_the_public_address() {
+        let udp = ["10.0.0.2:6783", "192.0.2.1:6783", "10.0.1.2:6783"].map(|text| text.parse::<SocketAddr>().unwrap());
+        let hosts = |listen: &str| {
+            let targets = own_targets(listen.parse().unwrap(), &[], &udp, &[udp[0].ip(), udp[2].ip()]);
+            targets.into_iter().map(|target| target.host).collect::<Vec<_>>()
+        };
+        assert_eq!(hosts("[::]:443"), ["10.0.0.2", "192.0.2.1", "10.0.1.2"]);
+        assert_eq!(hosts("10.0.0.2:443"), ["10.0.0.2", "192.0.2.1"]);
+        assert!(hosts("127.0.0.1:443").is_empty());
+    }
 
     #[test]
     fn a_member_cannot_advertise_local_services_or_request_text() {

@@ -26,7 +26,7 @@ mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -133,9 +133,9 @@ impl Fallback {
         self.planner.poll_timeout(updated_at).into_iter().chain(is_active.then(|| updated_at + MAX_INTERVAL)).min()
     }
 
-    /// Advertises the listener, unless it has failed. `udp` has the advertised UDP endpoints.
-    pub(crate) fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, udp: &[SocketAddr]) {
-        self.listeners.publish(now, mesh, self.fault.is_none().then_some(&self.config), udp);
+    /// Advertises the listener, unless it has failed. `local` has the host's addresses.
+    pub(crate) fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, local: &[IpAddr]) {
+        self.listeners.publish(now, mesh, self.fault.is_none().then_some(&self.config), local);
     }
 
     /// A member's listener or record has changed.

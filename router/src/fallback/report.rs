@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use meshwork_api::model::{Connection, ConnectionState, Direction, Path, TcpConnection, TcpFallback};
+use meshwork_credentials::address::is_private;
 use meshwork_identity::MAX_MEMBERS;
 use meshwork_tunnel::is_stream_address;
 use meshwork_wire::PeerId;
@@ -20,8 +21,14 @@ impl Fallback {
         report.listen = self.config.listen;
         report.proxy = self.config.proxy.as_ref().map(|proxy| proxy.address().to_string());
         let live = std::iter::once(mesh.me()).chain(self.listeners.others(mesh).filter(|peer| mesh.is_alive(*peer)));
-        let first = live.filter_map(|peer| self.listeners.targets(peer).first());
-        report.listeners = first.take(MAX_MEMBERS).map(ToString::to_string).collect();
+        // Each member's first address, and its first public one if that differs.
+        for targets in live.map(|peer| self.listeners.targets(peer)) {
+            let texts = || targets.iter().map(ToString::to_string);
+            report.listeners.extend(texts().take(1).filter(|text| is_private(text)));
+            report.listeners.extend(texts().find(|text| !is_private(text)));
+        }
+        report.listeners.sort_by_key(|text| is_private(text));
+        report.listeners.truncate(MAX_MEMBERS);
         for stream in self.streams.all() {
             report.connections.push(TcpConnection::new(mesh.peer_name(stream.peer), stream.remote, stream.direction));
         }

@@ -407,8 +407,8 @@ impl Node {
         }
 
         self.io.host_reader.handle_timeout(now);
-        if self.endpoints.is_due(now) && self.endpoints.update(now, self.host.endpoints(), &self.io.tunnel.seen_at()) {
-            self.endpoints_changed();
+        if self.endpoints.is_due(now) {
+            self.update_endpoints(now);
         }
         let (config, view) = (self.mesh.config(), self.io.allocator.view());
         let paths = (&self.path_monitor, &self.native);
@@ -488,6 +488,15 @@ impl Node {
         let Some(dns) = &self.io.dns else { return };
         let (view, internal) = (self.io.allocator.view(), Some(meshwork_api::dns::INTERNAL_NETWORK));
         dns.set_local_only(self.pods.special(&view, |lease| lease.origin.network.as_deref() == internal));
+    }
+
+    /// Reads where peers see this node.
+    pub(super) fn update_endpoints(&mut self, now: Instant) {
+        let (tunnel, callers) = (&self.io.tunnel, self.peering.links().inbound());
+        let dialled: Vec<_> = callers.filter_map(|peer| tunnel.probe_sample(peer)?.reflexive_address).collect();
+        if self.endpoints.update(now, &self.host.endpoints(), &tunnel.seen_at(), &dialled) {
+            self.endpoints_changed();
+        }
     }
 
     pub(super) fn endpoints_changed(&mut self) {

@@ -182,7 +182,11 @@ impl NodeHandle {
         fn events() -> Vec<Event> = node.events();
         fn watch_events() -> (EventClock, Watcher<Event>) = node.watch_events();
 
-        fn peers() -> model::Peers = node.peers();
+        // A token that is created right after a join must have the public address that the join has revealed.
+        fn peers() -> model::Peers = {
+            node.update_endpoints(Instant::now());
+            node.peers()
+        };
         fn nicknames(nodes: Vec<PeerId>) -> Vec<String> = nodes.iter().map(|id| node.mesh.nickname(*id)).collect();
         fn is_trusted(peer: PeerId) -> bool = node.mesh.is_trusted(peer);
         fn is_in_service_range(address: IpAddr) -> bool =

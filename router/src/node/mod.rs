@@ -247,7 +247,7 @@ impl Node {
             pools: Pools::new(now, &mut mesh.writer(), restored.pools.as_deref(), allocator.local_pools()),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
             node_addresses: NodeAddresses::new(&config, exempt_ports),
-            endpoints: Endpoints::new(now, config.advertise.clone()),
+            endpoints: Endpoints::new(now, &config),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
             native: NativeRouting::start(now, &mesh, settings.native.native_routing, &mut netlink),
@@ -370,7 +370,7 @@ impl Node {
         if std::mem::take(&mut self.dirty.record) {
             self.mesh.publish_record(now, &self.own_record());
             self.node_addresses.publish(now, &mut self.mesh.writer(), self.host.addresses());
-            self.fallback.publish(now, &mut self.mesh.writer(), &self.endpoints.advertised(self.host.endpoints()));
+            self.fallback.publish(now, &mut self.mesh.writer(), self.host.addresses());
         }
         if self.allocator_batch.take_due(now) {
             self.update_allocator(now);

@@ -8,7 +8,7 @@ use meshwork_gossip::{ActivityMonitor, Gossip};
 use meshwork_tunnel::is_stream_address;
 use meshwork_wire::PeerId;
 
-use super::control::{LinkId, LinkSender};
+use super::control::{Direction, LinkId, LinkSender};
 
 /// A link that has been silent for longer gives way to a new link to the same process.
 const STALE_AFTER: Duration = Duration::from_secs(2);
@@ -55,6 +55,14 @@ pub(crate) struct Links {
 impl Links {
     pub(crate) fn address(&self, peer: PeerId) -> Option<SocketAddr> {
         self.get(peer).map(|link| link.sender.address)
+    }
+
+    /// The peers that have dialled this node over UDP.
+    pub(crate) fn inbound(&self) -> impl Iterator<Item = PeerId> {
+        let links = self.by_peer.values().map(|link| &link.sender);
+        links
+            .filter(|link| link.direction == Direction::Inbound && !is_stream_address(link.address))
+            .map(|link| link.peer)
     }
 
     /// The remote address of the TCP connection to a peer, whether or not the link uses it.

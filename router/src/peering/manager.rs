@@ -78,7 +78,7 @@ impl Peering {
             run,
             links: Links::default(),
             pending: PendingLinks::default(),
-            neighbours: Neighbours::new(now, mesh.me()),
+            neighbours: Neighbours::new(now, mesh),
             neighbours_file: runtime_files::beside(&mesh.config().socket, "links"),
             dropped_frames: 0,
             outputs: VecDeque::new(),
@@ -104,7 +104,8 @@ impl Peering {
         }
         if mesh.config().discovery {
             if previous.is_empty() {
-                previous = runtime_files::read(&self.neighbours_file, MAX_SAVED_BYTES).unwrap_or_default();
+                previous = runtime_files::read(&self.neighbours_file, MAX_SAVED_BYTES)
+                    .unwrap_or_else(|| self.neighbours.worked.most_recent());
             }
             dialer.refer(now, previous.into_iter().map(|(peer, address)| (peer, vec![address])).collect());
         }
@@ -125,6 +126,7 @@ impl Peering {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
+        self.neighbours.worked.save(now);
         self.control.set_overloaded(mesh.gossip().lag() >= SHED_LAG);
         for link in self.pending.take_unanswered(now, mesh.gossip()) {
             self.close(now, mesh, link.peer, "replaced by a new process with the same identity", Close::Code(0));
@@ -320,6 +322,7 @@ impl Peering {
         }
         tracing::info!(peer = mesh.label(peer), %address, direction = ?link.direction, "control link established");
         self.neighbours.dialer.linked(now, link.target.as_ref(), peer);
+        self.neighbours.worked.linked(peer, link.address, link.target.is_some());
         mesh.gossip_mut().link_up(now, peer, link.key);
         mesh.gossip_mut().link_rtt(now, peer, link.min_rtt());
         link.begin();

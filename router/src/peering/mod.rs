@@ -4,6 +4,7 @@
 //! - [`manager`]: the life cycle of links
 //! - [`links`]: the table of established links
 //! - [`neighbours`]: which peers to dial and to accept, with backoff
+//! - [`worked`]: the addresses at which links have worked
 //! - [`duplicates`]: two processes with one identity
 
 pub mod control;
@@ -15,3 +16,4 @@ mod rediscovery;
 mod report;
 #[cfg(test)]
 mod tests;
+mod worked;

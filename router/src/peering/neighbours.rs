@@ -14,6 +14,7 @@ use super::control::dialer::{Dialer, Due, TargetKey};
 use super::control::{Answer, Direction, LinkError, LinkRequest, MAX_REDIRECT_ENDPOINTS, Redirect};
 use super::links::Links;
 use super::rediscovery::Rediscovery;
+use super::worked::WorkedAddresses;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
@@ -32,6 +33,7 @@ pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
     choice: LinkManager,
     rediscovery: Rediscovery,
+    pub(super) worked: WorkedAddresses,
     /// Never dialled, even if a peer advertises the same address.
     own_endpoints: Vec<SocketAddr>,
     redirects: u64,
@@ -43,11 +45,12 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    pub(super) fn new(now: Instant, me: PeerId) -> Self {
+    pub(super) fn new(now: Instant, mesh: &Mesh) -> Self {
         Self {
             dialer: Dialer::default(),
-            choice: LinkManager::new(me, now),
+            choice: LinkManager::new(mesh.me(), now),
             rediscovery: Rediscovery::new(now),
+            worked: WorkedAddresses::load(mesh),
             own_endpoints: Vec::new(),
             redirects: 0,
             early_retries: BTreeMap::new(),
@@ -119,12 +122,13 @@ impl Neighbours {
         Some(surplus)
     }
 
-    /// Gives the dialer the advertised endpoints of the selected peers.
+    /// Gives the dialer the endpoints of the selected peers.
     pub(super) fn discover(&mut self, now: Instant, mesh: &Mesh) {
         if mesh.config().discovery {
-            let endpoints = |peer| Some(self.without_own(&mesh.record(peer)?.endpoints));
+            let known = |peer, advertised: &[SocketAddr]| self.without_own(&self.worked.with(peer, advertised));
+            let endpoints = |peer| Some(known(peer, &mesh.record(peer)?.endpoints));
             let wanted = self.choice.chosen().filter_map(|(peer, at)| Some((peer, (at.max(now), endpoints(peer)?))));
-            let stored = self.rediscovery.targets(mesh).map(|(peer, stored)| (peer, (now, self.without_own(stored))));
+            let stored = self.rediscovery.targets(mesh).map(|(peer, stored)| (peer, (now, known(peer, stored))));
             let wanted = wanted.chain(stored).collect();
             self.dialer.discover(&wanted);
         }

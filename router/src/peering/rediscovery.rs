@@ -50,7 +50,8 @@ impl Rediscovery {
     }
 }
 
-fn endpoints(mesh: &Mesh, peer: PeerId) -> Option<&[SocketAddr]> {
+/// The stored endpoints of a peer, if it may be dialled.
+pub(super) fn endpoints(mesh: &Mesh, peer: PeerId) -> Option<&[SocketAddr]> {
     let known = mesh.remembered().get(&peer)?;
     (mesh.is_active(peer) && !mesh.trust().is_revoked(&known.cluster)).then_some(&known.endpoints)
 }
