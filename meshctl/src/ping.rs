@@ -67,7 +67,7 @@ fn peer_name(client: &Client, given: &str) -> anyhow::Result<String> {
     let mut peers = client.get::<Peers>("/v1/peers")?.peers;
     peers.retain(|peer| {
         let has_address = peer.overlay.contains(&address) || peer.endpoints.iter().any(|at| at.ip() == address);
-        peer.nickname == given || has_address && peer.state != PeerState::Removed
+        (peer.nickname == given || has_address) && peer.state != PeerState::Removed
     });
     Ok(if let [peer] = &peers[..] { peer.id.to_string() } else { given.to_owned() })
 }

@@ -1,5 +1,5 @@
-//! Keeps the mesh zone current. The zone is stored per node, and only the nodes that changed are read again. A dead node
-//! has no records until it returns.
+//! Keeps the mesh zone current. The zone is stored per node, and only the nodes that changed are read again. A dead or
+//! removed node has no records until it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ impl MeshZone {
                 let names = Vec::from_iter(records.clone());
                 return Some(MemberRecords { nickname, addresses: addresses.to_vec(), pods, names });
             }
-            (!mesh.is_dead_or_unknown(node) && !mesh.trust().excludes(node)).then(|| MemberRecords {
+            (!mesh.is_dead_or_unknown(node) && mesh.is_active(node)).then(|| MemberRecords {
                 nickname,
                 addresses: mesh.record(node).map(|record| record.overlay.clone()).unwrap_or_default(),
                 pods: mesh.gossip().entries_of::<Pods>(node).collect(),

@@ -31,8 +31,17 @@ pub(super) fn label(peer: PeerId, nickname: &str) -> String {
     if nickname.is_empty() { peer.short() } else { format!("{}({nickname})", peer.short()) }
 }
 
-/// Finds a peer other than this node.
+/// Finds a peer other than this node. A removed peer is found only if no other has the name.
 pub(crate) fn find_peer(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
+    find_any(mesh, name).or_else(|error| {
+        let NameError::Ambiguous { name, mut among } = error else { return Err(error) };
+        among.retain(|peer| mesh.is_active(*peer));
+        only_one(&name, among)
+    })
+}
+
+/// Finds a peer among all that this node knows, including the removed ones.
+fn find_any(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
     let peers = mesh.gossip().members().map(|member| {
         let names = mesh.record(member.id).map(|record| [&*record.nickname, &*record.node_uid]);
         (member.id, names.unwrap_or_default())
@@ -57,10 +66,9 @@ pub(crate) fn find_id(ids: &BTreeSet<PeerId>, name: &str) -> Result<PeerId, Name
 }
 
 /// Finds the target of `peer remove`, which may be this node. If a host was rebuilt under the name of a lost one, the
-/// unreachable peer is meant.
+/// unreachable peer is meant until it has been removed.
 pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
-    let is_unreachable = |peer: &PeerId| !mesh.is_alive(*peer) && !mesh.removals().contains(*peer);
-    find_peer(mesh, name).or_else(|error| match &error {
+    find_any(mesh, name).or_else(|error| match error {
         NameError::Unknown(_) => {
             let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
             // A database from an older release has the witnesses' ids, but no names.
@@ -68,8 +76,16 @@ pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, Nam
             resolve(name, witnesses.map(|id| (id, ["", ""])).chain([own]))
         }
         NameError::Ambiguous { among, .. } => {
-            let unreachable: Vec<PeerId> = among.iter().copied().filter(is_unreachable).collect();
-            if let [peer] = unreachable[..] { Ok(peer) } else { Err(error) }
+            let (removed, others): (Vec<_>, Vec<_>) =
+                among.into_iter().partition(|peer| mesh.removals().contains(*peer));
+            let unreachable: Vec<PeerId> = others.iter().copied().filter(|peer| !mesh.is_alive(*peer)).collect();
+            // Repeating the command succeeds, and concerns the peer that was lost last.
+            let latest = removed.into_iter().max_by_key(|peer| mesh.gossip().member(*peer).map(|member| member.since));
+            match (&unreachable[..], latest) {
+                (&[peer], _) => Ok(peer),
+                (_, Some(peer)) if others.is_empty() => Ok(peer),
+                _ => only_one(name, others),
+            }
         }
     })
 }
@@ -114,7 +130,10 @@ fn resolve<'a>(name: &str, peers: impl IntoIterator<Item = (PeerId, [&'a str; 2]
             found.insert(id);
         }
     }
-    let among = Vec::from_iter(found);
+    only_one(name, Vec::from_iter(found))
+}
+
+fn only_one(name: &str, among: Vec<PeerId>) -> Result<PeerId, NameError> {
     match among[..] {
         [] => Err(NameError::Unknown(name.to_owned())),
         [id] => Ok(id),

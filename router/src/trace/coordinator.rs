@@ -73,7 +73,7 @@ pub(crate) async fn run(
     let (protocol, limit) = validate(request).map_err(|reason| TraceError::Invalid(reason.to_owned()))?;
     let deadline = Instant::now() + limit;
     let (nodes, peers) = (node.all_node_pods().await?, node.peers().await?.peers);
-    let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
+    let directory = Directory::new(nodes, peers, node.shared_services().await?.services);
     let unknown = || {
         TraceError::Invalid(format!(
             "the source {} is not a pod or node of this mesh; an outside address needs a pod or an announced Service address as the destination",

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use meshwork_api::model::{Peer, PeerName};
+use meshwork_api::model::{Peer, PeerName, PeerState};
 use meshwork_api::policy::NodePods;
 use meshwork_api::service::SharedService;
 
@@ -59,6 +59,14 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Omits removed peers, whose names and addresses may belong to rebuilt hosts.
+    pub(super) fn new(mut nodes: Vec<NodePods>, mut peers: Vec<Peer>, services: Vec<SharedService>) -> Self {
+        let removed: Vec<_> =
+            peers.extract_if(.., |peer| peer.state == PeerState::Removed).map(|peer| peer.id).collect();
+        nodes.retain(|node| !removed.contains(&node.node.id));
+        Self { nodes, peers, services }
+    }
+
     /// This node's cluster takes precedence over others, and then pods over nodes.
     pub(super) fn endpoint(&self, name: &str) -> Result<Option<Endpoint>, Ambiguous> {
         if let Ok(address) = name.parse() {
