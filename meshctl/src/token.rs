@@ -1,6 +1,6 @@
 //! `meshctl token`: creates, lists and revokes join tokens.
 
-use anyhow::bail;
+use anyhow::Context as _;
 use clap::Subcommand;
 use meshwork_api::client::Client;
 use meshwork_api::credentials::{CreatedToken, TokenRequest, TokenRevocation, Tokens};
@@ -9,9 +9,10 @@ use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
 
 use crate::cli::Global;
 use crate::help::examples;
+use crate::membership::addresses;
 use crate::output::print;
+use crate::table;
 use crate::units::age;
-use crate::{invite, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
@@ -52,13 +53,8 @@ fn lifetime(text: &str) -> Result<u32, String> {
 pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> anyhow::Result<()> {
     match command {
         TokenCommand::Create { ttl, uses, cluster, address } => {
-            let addresses = match address.is_empty() {
-                true => invite::default_addresses(client, &client.get("/v1/status")?)?,
-                false => address.clone(),
-            };
-            if addresses.is_empty() {
-                bail!("cannot create the token: no peer advertises a usable address; set --address");
-            }
+            let addresses =
+                addresses::choose(client, &client.get("/v1/status")?, address).context("cannot create the token")?;
             let request = TokenRequest { ttl_s: *ttl, uses: *uses, cluster: cluster.clone(), addresses };
             let created: CreatedToken = client.post("/v1/tokens", &request)?;
             match cluster.as_ref().filter(|_| created.info.restricted) {

@@ -13,6 +13,8 @@ use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::address::is_private;
+
 const PREFIX: &str = "meshwork+token+";
 
 /// Size limit of a pasted token, whitespace included.
@@ -79,6 +81,20 @@ impl Token {
     /// [`TokenError::Addresses`].
     pub fn new(secret: &Secret, issuer: PeerId, id: TokenId, addresses: Vec<String>) -> Result<Self, TokenError> {
         Self { id, issuer, key: derive_key(secret, issuer, id), addresses }.check_addresses()
+    }
+
+    /// Puts `given` before the token's own addresses. If there are too many, the last private ones give way first.
+    ///
+    /// # Errors
+    /// [`TokenError::Addresses`].
+    pub fn with_addresses(mut self, given: &[String]) -> Result<Self, TokenError> {
+        let own = &mut self.addresses;
+        own.retain(|address| !given.contains(address));
+        while !own.is_empty() && given.len() + own.len() > MAX_MEMBERS {
+            own.remove(own.iter().rposition(|address| is_private(address)).unwrap_or(own.len() - 1));
+        }
+        own.splice(..0, given.iter().cloned());
+        self.check_addresses()
     }
 
     fn check_addresses(self) -> Result<Self, TokenError> {
@@ -186,6 +202,15 @@ mod tests {
         assert_eq!(Token::parse(&text.replace("192.0.2.1", "192.0.2.2")), Err(TokenError::Damaged));
         assert_ne!(token.key(), Secret::generate([1; 32]));
         assert_eq!(token.id().to_string().parse(), Ok(token.id()));
+    }
+
+    #[test]
+    fn given_addresses_come_first_and_displace_private_ones() {
+        let full = token(&["10.0.0.1", "10.0.0.2", "a", "b", "c", "d", "e", "f:443"]).unwrap();
+        let extended = full.clone().with_addresses(&["g".to_owned(), "a".to_owned()]).unwrap();
+        assert_eq!(extended.addresses(), ["g", "a", "10.0.0.1", "b", "c", "d", "e", "f:443"]);
+        assert_eq!(Token::parse(&extended.to_text()), Ok(extended));
+        assert_eq!(full.with_addresses(&vec!["g".to_owned(); MAX_MEMBERS + 1]), Err(TokenError::Addresses));
     }
 
     #[test]

@@ -167,7 +167,7 @@ pub(crate) enum Command {
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.
-    #[command(after_help = examples(&["join", "join 192.0.2.1 --secret-file secret"]))]
+    #[command(after_help = examples(&["join", "join --token-file token", "join --token-file token 192.0.2.1", "join 192.0.2.1 --secret-file secret"]))]
     Join(JoinArguments),
     /// Drain this node, stop meshd and undo `join`
     Leave {

@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{Connection, ConnectionState, Connections, Direction, Status};
+use meshwork_credentials::address::remedy_for_silence;
 
 use crate::progress::Progress;
 use crate::resource::POLL_INTERVAL;
 
 /// Prefix of a connection's reason when authentication failed, as opposed to the network.
 const REFUSED: &str = "refused: ";
+
+/// Prefix of the reason when the address was silent.
+const NO_ANSWER: &str = "no answer";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Admission {
@@ -64,11 +68,15 @@ fn unconnected(connections: &[Connection]) -> Option<Admission> {
     if targets.is_empty() || connections.iter().any(|connection| connection.state == ConnectionState::Established) {
         return None;
     }
-    let describe = |target: &&Connection| match target.reason.as_str() {
-        "" => format!("{}: no answer; check that meshd is running there and its UDP port is open", target.address),
-        reason => format!("{}: {reason}", target.address),
+    let is_silent = |target: &&Connection| target.reason.is_empty() || target.reason.starts_with(NO_ANSWER);
+    let describe = |target: &&Connection| {
+        format!("{}: {}", target.address, if is_silent(target) { NO_ANSWER } else { &target.reason })
     };
-    let reasons = targets.iter().map(describe).collect::<Vec<_>>().join("; ");
+    let mut reasons = targets.iter().map(describe).collect::<Vec<_>>().join("; ");
+    if targets.iter().all(is_silent) {
+        let addresses: Vec<String> = targets.iter().map(|target| target.address.clone()).collect();
+        reasons = format!("{reasons}; {}", remedy_for_silence(&addresses));
+    }
     let all_refused = targets.iter().all(|target| target.reason.starts_with(REFUSED));
     Some(if all_refused { Admission::Refused(reasons) } else { Admission::Pending(reasons) })
 }

@@ -4,8 +4,9 @@
 //! is rolled back, so that the command can be retried. Leaving detaches what `attach` linked and transfers the node's addresses to its
 //! peers first. The node's identity is kept, and a daemon that `join` did not set up is left alone.
 
+pub(crate) mod addresses;
 mod admission;
-mod invitation;
+mod credential;
 mod paths;
 mod rollback;
 mod routes;
@@ -28,6 +29,7 @@ use crate::cli::Global;
 use crate::output::{print, text_to_stdout};
 use crate::units::sanitize;
 use crate::{drain, install, pods, resolver, table};
+use credential::Credential;
 use paths::InstallPaths;
 
 /// Size limit of a secret file: 64 digits, with room for surrounding whitespace.
@@ -35,10 +37,10 @@ const MAX_SECRET_FILE: u64 = 1024;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct JoinArguments {
-    /// Existing nodes as HOST or HOST:PORT, or one token or invitation. Omit to create a new mesh
+    /// Existing nodes as HOST or HOST:PORT, and at most one token or invitation, whose addresses they add to. Omit to create a new mesh
     address: Vec<String>,
     /// File that contains the output of `meshctl token create`; - reads standard input
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["address", "secret_file"])]
+    #[arg(long, value_name = "FILE", conflicts_with = "secret_file")]
     token_file: Option<PathBuf>,
     /// File that contains the mesh secret, such as a copy of another host's /var/lib/meshwork/secret
     #[arg(long, value_name = "FILE")]
@@ -129,15 +131,20 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
             config.display()
         );
     }
-    if let Some(file) = &arguments.token_file {
-        let address = vec![token::read(file)?];
-        return prepare(paths, &JoinArguments { address, token_file: None, ..arguments.clone() });
-    }
-    if let Some((arguments, settings)) = token::expand(paths, arguments)? {
-        return write_config(paths, &arguments, &settings);
-    }
-    if let Some(invitation) = invitation::expand(paths, arguments)? {
-        return prepare(paths, &invitation);
+    match credential::find(arguments)? {
+        Some(_) if arguments.secret_file.is_some() => {
+            bail!("a join token or an invitation cannot be combined with --secret-file")
+        }
+        Some(Credential::Token(token)) => {
+            let (arguments, settings) = token::expand(paths, arguments, &token)?;
+            return write_config(paths, &arguments, &settings);
+        }
+        Some(Credential::Invitation(Invitation { secret, members, ranges })) => {
+            store_secret(&secret, &paths.secret())?;
+            let ipam_range = if arguments.ipam_range.is_empty() { ranges } else { arguments.ipam_range.clone() };
+            return write_config(paths, &JoinArguments { address: members, ipam_range, ..arguments.clone() }, "");
+        }
+        None => {}
     }
     match &arguments.secret_file {
         Some(file) => store_secret(&read_secret(file)?, &paths.secret())?,
@@ -299,7 +306,7 @@ mod tests {
 
     const SECRET: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
-    fn arguments(address: &[&str], secret: Option<&Path>) -> JoinArguments {
+    pub(super) fn arguments(address: &[&str], secret: Option<&Path>) -> JoinArguments {
         let address = address.iter().map(ToString::to_string).collect();
         JoinArguments {
             address,

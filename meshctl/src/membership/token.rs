@@ -1,7 +1,6 @@
 //! `meshctl join TOKEN`: exchanges a token for secrets and settings.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
@@ -11,43 +10,18 @@ use meshwork_credentials::grant::Grant;
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::redeem::redeem;
 use meshwork_credentials::token::Token;
-use meshwork_identity::{Invitation, Secret};
+use meshwork_identity::Secret;
 
 use super::paths::{self, InstallPaths};
 use super::{JoinArguments, read_secret, store_secret};
 
-/// Size limit of `--token-file`, which may also hold an invitation.
-const MAX_FILE_BYTES: u64 = 16 << 10;
-
-/// Reads a token or an invitation from a file, or from standard input if the path is `-`.
-pub(super) fn read(path: &Path) -> anyhow::Result<String> {
-    let read = || {
-        let source: Box<dyn Read> = if path == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-        let mut text = String::new();
-        source.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
-        if text.len() as u64 > MAX_FILE_BYTES || !Invitation::is_meant(&text) {
-            bail!("it does not contain the output of `meshctl token create`");
-        }
-        Ok(text)
-    };
-    read().with_context(|| format!("cannot read the token in {}", path.display()))
-}
-
-/// Redeems the token and stores its secrets. Returns the equivalent arguments and further lines of configuration, or `None` if there
-/// is no token.
+/// Redeems the token and stores its secrets. Returns the equivalent arguments and further lines of configuration.
 pub(super) fn expand(
     paths: &InstallPaths,
     arguments: &JoinArguments,
-) -> anyhow::Result<Option<(JoinArguments, String)>> {
-    // The shell splits an unquoted token that was wrapped into lines.
-    let text = arguments.address.join(" ");
-    if !Token::is_meant(&text) {
-        return Ok(None);
-    }
-    if arguments.secret_file.is_some() {
-        bail!("a join token cannot be combined with --secret-file");
-    }
-    let Grant { secret, cluster_secrets, settings } = redeem(&Token::parse(&text)?, claim(paths)?, &[])?;
+    token: &Token,
+) -> anyhow::Result<(JoinArguments, String)> {
+    let Grant { secret, cluster_secrets, settings } = redeem(token, claim(paths)?, &[])?;
     if let (Some(named), Some(given)) = (&settings.cluster, &arguments.cluster)
         && named != given
     {
@@ -72,10 +46,7 @@ pub(super) fn expand(
         lines += &format!("dns-domain = {}\n", serde_json::to_string(domain)?);
     }
     let cluster = settings.cluster.or_else(|| arguments.cluster.clone()).or(settings.host_cluster);
-    Ok(Some((
-        JoinArguments { address: settings.peers, ipam_range: settings.ranges, cluster, ..arguments.clone() },
-        lines,
-    )))
+    Ok((JoinArguments { address: settings.peers, ipam_range: settings.ranges, cluster, ..arguments.clone() }, lines))
 }
 
 /// Stores the granted secret. It may replace an earlier secret of the same mesh.

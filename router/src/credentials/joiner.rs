@@ -5,8 +5,11 @@
 use std::env;
 use std::io::{self, Read as _, Write as _};
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use meshwork_credentials::address::remedy_for_silence;
 use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
@@ -35,8 +38,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_REASON_CHARS: usize = 400;
 
 const NO_ANSWER: &str = "no answer over UDP";
-const NO_ANSWER_REMEDY: &str = "check that meshd is running there and its UDP port is open, or set --tcp-listen on a member \
-                                and create another token";
 
 /// Reads a claim and a token from standard input, and writes the grant to standard output.
 ///
@@ -69,6 +70,7 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
             let failed = |error: LinkError| vec![format!("{target}: {}", explain(&error))];
             let attempt = async {
                 let exchange = dialers.connect(&target, STAGGER * position).await?;
+                dialers.has_connected.store(true, Ordering::Relaxed);
                 ask(exchange, &token, claim).await.map_err(failed)
             };
             match timeout(STAGGER * position + EXCHANGE_TIMEOUT, attempt).await {
@@ -90,10 +92,7 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
                 new.retain(|failure| !failures.contains(failure));
                 failures.extend(new);
             }
-            None if failures.iter().all(|failure: &String| failure.ends_with(NO_ANSWER)) => {
-                break Err(format!("{}; {NO_ANSWER_REMEDY}{note}", failures.join("; ")));
-            }
-            None => break Err(format!("{}{note}", failures.join("; "))),
+            None => break Err(format!("{}{note}", summary(token, &dialers, failures))),
         }
     };
     attempts.shutdown().await;
@@ -101,6 +100,22 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
     let mut grant = result?;
     grant.settings.peers = token.addresses().to_vec();
     Ok(grant)
+}
+
+/// Names every address that was tried: first those that failed for a known reason, then the silent ones.
+fn summary(token: &Token, dialers: &Dialers, mut failures: Vec<String>) -> String {
+    let silent = failures.extract_if(.., |failure| failure.ends_with(NO_ANSWER));
+    let silent: Vec<String> =
+        silent.map(|line| line.trim_end_matches(NO_ANSWER).trim_end_matches(": ").to_owned()).collect();
+    if !silent.is_empty() {
+        let tcp = if dialers.tcp.is_some() { " or TCP" } else { "" };
+        failures.push(format!("{NO_ANSWER}{tcp} from {}", silent.join(", ")));
+    }
+    // A member that has answered gives the real cause.
+    if !silent.is_empty() && !dialers.has_connected.load(Ordering::Relaxed) {
+        failures.push(remedy_for_silence(token.addresses()));
+    }
+    failures.join("; ")
 }
 
 /// Both transports, with one temporary identity.
@@ -111,6 +126,8 @@ struct Dialers {
     tcp: Option<TcpExchangeDialer>,
     /// Why `HTTPS_PROXY` is ignored. This process has no log, so a failure reports it.
     proxy_problem: Option<&'static str>,
+    /// Whether any member has answered.
+    has_connected: Arc<AtomicBool>,
 }
 
 impl Dialers {
@@ -126,7 +143,7 @@ impl Dialers {
             ExchangeDialer::standalone(&identity).map_err(|error| format!("cannot open a UDP socket: {error}"))?;
         let proxy_problem = config.proxy_problem.filter(|_| config.dials);
         let tcp = config.dials.then(|| TcpExchangeDialer::new(&identity, config.proxy)).transpose();
-        Ok(Self { udp, tcp: tcp.map_err(|error| error.to_string())?, proxy_problem })
+        Ok(Self { udp, tcp: tcp.map_err(|error| error.to_string())?, proxy_problem, has_connected: Arc::default() })
     }
 
     /// Returns the first connection that succeeds, or the errors that are worth showing. UDP starts after `delay`.
