@@ -1,12 +1,14 @@
-//! The demo's checks: connectivity, throughput, encryption and crash recovery.
+//! The demo's checks: connectivity, throughput, encryption, crash recovery and names.
 
 use std::time::{Duration, Instant};
 
 use crate::demo::report::{Check, Report};
 use crate::error::{Error, Result};
+use crate::host::machine::Machine;
 use crate::host::pod::Pod;
 use crate::lab::Lab;
 use crate::net::topology::is_overlay;
+use crate::say;
 use crate::traffic::iperf::Iperf;
 use crate::traffic::pcap::Packet;
 use crate::traffic::ping::Ping;
@@ -26,6 +28,8 @@ const IPERF_SECONDS: u32 = 3;
 const RESTART_TARGET: Duration = Duration::from_secs(3);
 /// Longer than the target, so that a slow recovery is still measured.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// A restarted daemon needs a moment to learn all names again.
+const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks connectivity between all pods over IPv4 and IPv6.
 pub(super) fn all_pairs(pods: &[Pod], report: &mut Report) -> Result<()> {
@@ -104,13 +108,12 @@ fn watch(lab: &Lab, pods: &[Pod]) -> Result<(Vec<Packet>, usize)> {
 }
 
 /// Checks that a host's pods become reachable again after its daemon is killed and restarted.
-pub(super) fn crash_recovery(lab: &Lab, pods: &[Pod], report: &mut Report) -> Result<()> {
+pub(super) fn crash_recovery(lab: &Lab, machine: &Machine<'_>, pods: &[Pod], report: &mut Report) -> Result<()> {
     let killed = lab.host(2);
     let on_killed = |pod: &Pod| pod.namespace().name().starts_with(killed.namespace().name());
     let took = report.step("Killing meshd on h2 with SIGKILL and restarting it", || {
         let started = Instant::now();
-        killed.kill()?;
-        killed.start()?;
+        machine.run("systemctl kill --signal=KILL meshwork && systemctl start meshwork")?;
         lab.wait_until_ready(RESTART_TIMEOUT)?;
         eventually(RESTART_TIMEOUT, "connectivity to the pods on h2", || {
             let silent = unreachable_pairs(pods, |from, to| on_killed(from) != on_killed(to))?;
@@ -119,6 +122,47 @@ pub(super) fn crash_recovery(lab: &Lab, pods: &[Pod], report: &mut Report) -> Re
     })?;
     report.add(Check::within("recovery after SIGKILL", took, RESTART_TARGET));
     Ok(())
+}
+
+/// Checks that every pod reaches every other by name. `pods` are in the order of `machines`, with as many on each.
+pub(super) fn names(machines: &[Machine<'_>], pods: &[Pod], report: &mut Report) -> Result<()> {
+    let reached = report.step("Pinging between all pods by name", || {
+        let mut reached = 0;
+        for (machine, own) in machines.iter().zip(pods.chunks(pods.len() / machines.len())) {
+            for from in own {
+                let mut names = Vec::new();
+                for to in pods.iter().filter(|to| to.name() != from.name()) {
+                    names.push(ping_by_name(machine, from, to)?);
+                }
+                say!("    {} reaches {}", from.name(), names.join(" "));
+                reached += names.len();
+            }
+        }
+        Ok(reached)
+    })?;
+    let asked = pods.len() * (pods.len() - 1);
+    report.add(Check::new(
+        "pods reach each other by name",
+        reached == asked,
+        format!("{reached} of {asked}"),
+        "all pairs",
+    ));
+    Ok(())
+}
+
+/// Returns the name of `to` once a ping to it is answered from one of its addresses.
+fn ping_by_name(machine: &Machine<'_>, from: &Pod, to: &Pod) -> Result<String> {
+    let (netns, name) = (from.namespace().name(), format!("{}.lab.mesh.local", to.name()));
+    // This is the name server that the README gives its container.
+    let script = format!(
+        "mkdir -p /etc/netns/{netns}; echo nameserver 169.254.67.53 >/etc/netns/{netns}/resolv.conf
+         ip netns exec {netns} ping -n -c 1 -W 2 {name} || true"
+    );
+    eventually(NAME_TIMEOUT, &format!("{} to reach {name}", from.name()), || {
+        let printed = machine.run(&script)?;
+        let has_replied = to.addresses().iter().any(|address| printed.contains(&format!("bytes from {address}:")));
+        Ok(if has_replied { Progress::Done(name.clone()) } else { Progress::Missing(printed) })
+    })
 }
 
 /// Returns one pod on the first host and one on the last.

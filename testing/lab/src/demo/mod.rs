@@ -1,9 +1,10 @@
-//! `make demo`: builds a three-host mesh with two pods per host and verifies it.
+//! `make demo`: joins two clouds and a dial-out site by token, with two pods per host, and verifies the mesh.
 //!
 //! The checks use independent tools (`ping`, `iperf3`, `tcpdump`). Unless it is to be kept, the lab is removed at the
 //! end, even after a failure or Ctrl-C.
 
 mod checks;
+mod join;
 mod report;
 
 use std::time::{Duration, Instant};
@@ -11,20 +12,21 @@ use std::time::{Duration, Instant};
 use crate::demo::report::{Check, Report};
 use crate::error::Result;
 use crate::host::binaries::Binaries;
+use crate::host::machine::Machine;
 use crate::host::pod::Pod;
 use crate::interrupt;
 use crate::lab::Lab;
+use crate::net::nat::Nat;
 use crate::net::topology::LabName;
 use crate::say;
 
 /// Name of the demo's lab.
 const NAME: &str = "demo";
-const HOSTS: u16 = 3;
-const PODS_PER_HOST: u16 = 2;
+/// The pods of each host.
+const PODS: [[&str; 2]; 3] = [["web", "api"], ["db", "cache"], ["till", "camera"]];
 /// Pods attached sequentially to measure CNI latency.
 const EXTRA_PODS: usize = 10;
-/// Targets for mesh formation and pod attachment.
-const FORM_TARGET: Duration = Duration::from_secs(2);
+/// Target for pod attachment.
 const ATTACH_TARGET: Duration = Duration::from_millis(50);
 
 /// Runs the demo and returns whether all checks passed. `keep` leaves the lab running.
@@ -34,52 +36,55 @@ const ATTACH_TARGET: Duration = Duration::from_millis(50);
 pub fn run(keep: bool) -> Result<bool> {
     interrupt::end_lab_on_signal(&LabName::new(NAME)?)?;
     let mut report = Report::new();
-    let mut lab = report
-        .step("Creating three hosts in network namespaces", || Lab::build(NAME)?.hosts(HOSTS).without_daemons())?;
-    let ended = run_steps(&mut lab, &mut report);
+    let lab = report.step("Creating two cloud hosts behind 1:1 NAT, and a site behind symmetric NAT", || {
+        Lab::build(NAME)?.hosts(3).cloud(1).cloud(2).nat(3, Nat::Symmetric).without_daemons()
+    })?;
+    let machines = [lab.host(1).boot()?, lab.host(2).boot()?, lab.host(3).boot()?];
+    let ended = run_steps(&lab, &machines, &mut report);
     let ok = report.conclude(&ended);
     interrupt::check()?;
     if keep {
         print_next_steps(&Binaries::find()?);
+        machines.into_iter().for_each(Machine::leave_running);
         lab.leave_running();
     } else {
+        drop(machines);
         lab.down()?;
     }
     Ok(ok)
 }
 
 fn print_next_steps(binaries: &Binaries) {
-    let (meshlab, meshctl) = (binaries.meshlab.display(), binaries.meshctl.display());
+    let meshlab = binaries.meshlab.display();
     say!(
         "The lab is still running. Inspect it as root:
   {meshlab} ls
-  {meshlab} exec h1 --name demo -- ip route
-  {meshlab} exec h1/a --name demo -- ip address
-  {meshctl} --socket /run/meshlab/demo/h1/meshd.sock status
+  {meshlab} exec h1 --name demo -- meshctl status
+  {meshlab} exec h1/web --name demo -- ip address
+  {meshlab} exec h3 --name demo -- ping web.lab.mesh.local
 Remove it with:
   {meshlab} down --name demo"
     );
 }
 
-fn run_steps(lab: &mut Lab, report: &mut Report) -> Result<()> {
-    report.step("Starting meshd on each host", || lab.start())?;
-    report.add(Check::within("mesh formation", lab.formed_in(), FORM_TARGET));
+fn run_steps(lab: &Lab, machines: &[Machine<'_>; 3], report: &mut Report) -> Result<()> {
+    join::form_mesh(lab, machines, report)?;
     let pods = report.step("Attaching two pods per host with mesh-cni", || attach(lab))?;
     let attaching = report.step("Timing ten more pod attachments", || attach_more(lab))?;
     report.add(Check::within("CNI ADD, p50", attaching, ATTACH_TARGET));
     checks::all_pairs(&pods, report)?;
     checks::throughput(lab, &pods, report)?;
     checks::encryption(lab, &pods, report)?;
-    checks::crash_recovery(lab, &pods, report)?;
-    report.step("Showing the mesh from h1", || show(lab))
+    checks::crash_recovery(lab, &machines[1], &pods, report)?;
+    report.step("Showing the mesh from h1", || show(lab))?;
+    checks::names(machines, &pods, report)
 }
 
-/// Attaches pods `a` and `b` on every host.
+/// Returns the pods in the order of their hosts.
 fn attach(lab: &Lab) -> Result<Vec<Pod>> {
-    let names: Vec<_> = ('a'..).take(PODS_PER_HOST.into()).map(String::from).collect();
     let mut pods = Vec::new();
-    for host in lab.hosts() {
-        for name in &names {
+    for (host, names) in lab.hosts().iter().zip(PODS) {
+        for name in names {
             let pod = host.pod(name)?;
             let addresses = pod.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             say!("    {}/{name}: {addresses} ({})", host.number(), report::shown(pod.attached_in()));

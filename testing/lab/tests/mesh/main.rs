@@ -11,6 +11,7 @@ mod proxy;
 mod support;
 
 mod bounded_links;
+mod clouds;
 mod clusters;
 mod command_line;
 mod connectivity;
