@@ -225,6 +225,15 @@ pub const MAX_CONFIGURED_LINKS: usize = 16;
 /// Extra links for initiators with no other link. They leave once they know the mesh.
 pub const MAX_BOOTSTRAP_LINKS: usize = 8;
 
+/// A node with more links than the limits above allow is a hub: it holds links of nodes that can reach nobody else.
+pub const HUB_DEGREE: usize = MAX_LINKS + MAX_CONFIGURED_LINKS + MAX_BOOTSTRAP_LINKS;
+
+/// Connection limit of a hub. One hub can carry a mesh of 1,000 nodes, and its links take 40 KB of [`MAX_ORIGIN`].
+pub const MAX_HUB_LINKS: usize = 1024;
+
+/// A node that finds no member with room asks full ones for links until it has this many, so that one hub can fail.
+pub const MIN_HUB_LINKS: usize = 2;
+
 /// Members with at least this many links are omitted from redirects and selected last.
 pub const BUSY_DEGREE: usize = 12;
 
@@ -238,8 +247,24 @@ pub const MAX_UNREACHABLE_DIALS: usize = FULL_MESH;
 /// How long a selected member may stay unlinked before another replaces it.
 pub const LINK_SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Replaces [`LINK_SETUP_TIMEOUT`] in a full mesh, where no other member is waiting to be tried: time for two dials.
+pub(crate) const FULL_MESH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long such a member is then skipped. The pair may be permanently partitioned.
 pub const SKIP_DURATION: Duration = Duration::from_secs(60);
+
+/// For a member that never had a link, [`SKIP_DURATION`] doubles up to this many times, to about an hour.
+pub(crate) const MAX_SKIP_DOUBLINGS: u32 = 6;
+
+/// Unanswered members, beyond two for each that answered, after which a node stops searching the rings. One round of
+/// selection tries this many.
+pub(crate) const SEARCH_FAILURES: usize = 2 * MIN_RINGS + NEAR_LINKS;
+
+/// Mean interval between a confined node's trials. An unanswered one then averages 25 B/s for each endpoint.
+pub(crate) const TRIAL_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Trials that a node with too few links may make ahead of that rate.
+pub(crate) const TRIAL_BURST: u32 = 4;
 
 /// Maximum delay before reselecting neighbours after a change. The delay is random so that nodes that lost the same
 /// neighbour do not dial the same replacements at once.

@@ -11,23 +11,28 @@ use crate::event::Event;
 use crate::frames::{Frame, Heartbeat, Hello};
 use crate::gossip::Gossip;
 use crate::limits::{
-    EAGER_MESH_SIZE, GROWTH_TIMEOUT, HEARTBEAT, MAX_SPARE_LINK_DELAY, SETTLED, SPARE_LINK_DELAY,
-    SPARE_LINK_DELAY_PER_MEMBER, SPARE_LINK_DELAY_WHILE_GROWING,
+    EAGER_MESH_SIZE, ENTRY_OVERHEAD, GROWTH_TIMEOUT, HEARTBEAT, MAX_HUB_LINKS, MAX_ORIGIN, MAX_SPARE_LINK_DELAY,
+    SETTLED, SPARE_LINK_DELAY, SPARE_LINK_DELAY_PER_MEMBER, SPARE_LINK_DELAY_WHILE_GROWING,
 };
+use crate::link::Link;
 use crate::link::liveness::{Liveness, LivenessAction, heartbeat_interval};
-use crate::link::{Link, LinkSet};
+
+/// The most that one link counts towards [`MAX_ORIGIN`]: a format byte and an ID, then a format byte and an optional
+/// 32-bit varint.
+const MAX_LINK_ENTRY: usize = 17 + 7 + ENTRY_OVERHEAD;
+
+/// The part of [`MAX_ORIGIN`] that a hub's links leave to its other entries, such as new address blocks.
+const ORIGIN_RESERVE: usize = MAX_ORIGIN / 8;
 
 impl Gossip {
     /// Adds or replaces an authenticated link to `peer`. The remote driver must do the same.
     pub fn link_up(&mut self, now: Instant, peer: PeerId, key: PublicKey) {
         self.observe(now);
         self.forget_link(peer);
-        let bit = LinkSet::of(self.slots.free());
-        self.slots = self.slots.with(bit);
         if self.beat <= now {
             self.beat = now + HEARTBEAT;
         }
-        let link = Link::new(now, bit, Liveness::new(now, self.beat, peer < self.id));
+        let link = Link::new(now, self.slots.allocate(), Liveness::new(now, self.beat, peer < self.id));
         self.arm(link.liveness.timeout());
         self.links.insert(peer, link);
         self.learn(now, peer, key, Incarnation::default());
@@ -207,6 +212,14 @@ impl Gossip {
     /// fabricated.
     pub(crate) fn members_beyond_eager(&self) -> u32 {
         u32::try_from(self.members.alive().saturating_sub(EAGER_MESH_SIZE)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns how many links this node can hold: [`MAX_HUB_LINKS`], or fewer if its other entries leave no room to
+    /// publish them. A neighbour whose link is not published stays unreachable.
+    #[must_use]
+    pub fn link_capacity(&self) -> usize {
+        let room = (MAX_ORIGIN - ORIGIN_RESERVE).saturating_sub(self.own_bytes());
+        (self.links.len() + room / MAX_LINK_ENTRY).min(MAX_HUB_LINKS)
     }
 
     /// Returns the peers whose links are up.

@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 mod lifecycle;
 mod liveness;
+mod slots;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,52 +16,15 @@ use crate::limits::{
     NEW_MEMBERS_BURST, NEW_MEMBERS_PER_SECOND,
 };
 use crate::link::liveness::{Liveness, Rtt};
+pub(crate) use crate::link::slots::{LinkSet, Slot};
 
 /// Caps the load estimate, so that pushing resumes one second after any burst.
 const MAX_LOAD: u64 = 2 * EAGER_BYTES_PER_SECOND;
 
-/// A bit set of links, indexed by slot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct LinkSet(u64);
-
-impl LinkSet {
-    /// Returns the set of one slot. Links beyond the last slot get the empty set: they receive every update and are
-    /// never pulled from.
-    pub(crate) fn of(slot: u32) -> Self {
-        Self(1u64.checked_shl(slot).unwrap_or(0))
-    }
-
-    pub(crate) const fn is_empty(self) -> bool {
-        self.0 == 0
-    }
-
-    pub(crate) const fn count(self) -> u32 {
-        self.0.count_ones()
-    }
-
-    pub(crate) const fn has(self, other: Self) -> bool {
-        self.0 & other.0 != 0
-    }
-
-    pub(crate) const fn with(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
-
-    pub(crate) const fn without(self, other: Self) -> Self {
-        Self(self.0 & !other.0)
-    }
-
-    /// Returns the lowest slot not in the set.
-    pub(crate) const fn free(self) -> u32 {
-        self.0.trailing_ones()
-    }
-}
-
 /// The state of a link, from when the driver adds it until the driver removes it.
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// The link's slot.
-    pub(crate) bit: LinkSet,
+    pub(crate) slot: Slot,
     /// The neighbour's hello, with its version of this node, has arrived.
     pub(crate) hello_received: bool,
     pub(crate) queue: Queue,
@@ -103,9 +67,9 @@ pub(crate) struct Partial {
 }
 
 impl Link {
-    pub(crate) fn new(now: Instant, bit: LinkSet, liveness: Liveness) -> Self {
+    pub(crate) fn new(now: Instant, slot: Slot, liveness: Liveness) -> Self {
         Self {
-            bit,
+            slot,
             hello_received: false,
             queue: Queue::default(),
             liveness,
@@ -325,11 +289,5 @@ mod tests {
         load.add(40 * EAGER_BYTES_PER_SECOND as usize);
         assert!(!load.is_light(start + 1000 * MS));
         assert!(load.is_light(start + 1200 * MS));
-    }
-
-    #[test]
-    fn an_out_of_range_slot_is_the_empty_set() {
-        assert!(LinkSet::of(64).is_empty() && !LinkSet::of(63).is_empty());
-        assert_eq!(LinkSet::of(0).with(LinkSet::of(1)).with(LinkSet::of(3)).free(), 2);
     }
 }

@@ -56,7 +56,12 @@ impl Members {
     }
 
     fn claims(&self, number: u32, peer: PeerId) -> bool {
-        self.block(number).is_some_and(|block| claims_link(block, peer))
+        match number {
+            SELF => claims_link(&self.draft, peer),
+            _ => {
+                self.get(number).and_then(|known| known.replica.as_ref()).is_some_and(|replica| replica.has_link(peer))
+            }
+        }
     }
 
     /// Attaches a newly discovered member if a link to it was advertised.

@@ -1,7 +1,7 @@
 //! The connection limit.
 //!
 //! A full node redirects initiators to members with spare capacity. An initiator that retries can claim a reserved
-//! slot, so no node is rejected permanently.
+//! slot. [`LinkManager`](super::LinkManager) admits those that still find no other member above these quotas.
 
 use serde::{Deserialize, Serialize};
 

@@ -23,6 +23,13 @@ const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// Maximum backoff for a node without links. Nodes rejected during a mass start delay convergence for all.
 const MAX_BACKOFF_ISOLATED: Duration = Duration::from_secs(1);
 
+/// Maximum backoff of a confined node that has a link. It applies after [`OUTAGE_FAILURES`], so that an absent hub does
+/// not cost each of its sites more than their heartbeats.
+const MAX_BACKOFF_CONFINED: Duration = Duration::from_secs(240);
+
+/// Consecutive failures that take over two minutes, which is longer than a reboot.
+const OUTAGE_FAILURES: u32 = 12;
+
 /// Shorter-lived links count as failed attempts. This avoids a tight loop with a peer that accepts and then
 /// disconnects, such as a duplicate identity.
 const MIN_LINK_LIFETIME: Duration = Duration::from_secs(5);
@@ -112,8 +119,19 @@ struct Schedule {
     /// Number of consecutive redirects.
     redirects: u32,
     leads_to: Option<PeerId>,
-    /// The target came from a redirect.
-    from_redirect: bool,
+    origin: Origin,
+}
+
+/// Why a target exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// It is configured, or its member is selected.
+    Wanted,
+    /// A redirect listed it. It is dialled once.
+    Redirect,
+    /// Its member's selection ended while another endpoint was being dialled. It is dialled once, or the member's later
+    /// endpoints would never be.
+    Leftover,
 }
 
 /// A target to dial.
@@ -133,11 +151,12 @@ pub struct Dialer<T> {
     from_redirect: BTreeMap<PeerId, Instant>,
     /// Redirect rate limiter: the time at which the whole burst is available again.
     redirect_refill_at: Option<Instant>,
+    is_confined: bool,
 }
 
 impl<T> Default for Dialer<T> {
     fn default() -> Self {
-        Self { targets: BTreeMap::new(), from_redirect: BTreeMap::new(), redirect_refill_at: None }
+        Self { targets: BTreeMap::new(), from_redirect: BTreeMap::new(), redirect_refill_at: None, is_confined: false }
     }
 }
 
@@ -164,11 +183,25 @@ impl<T: Clone + Ord> Dialer<T> {
                 advertised.iter().map(|address| (TargetKey::Endpoint(*peer, *address), *at))
             })
             .collect();
-        self.targets
-            .retain(|key, schedule| key.member().is_none() || schedule.from_redirect || endpoints.contains_key(key));
+        let (busy, untried) = (self.members_being_dialled(), self.members_with(Schedule::is_untried));
+        self.targets.retain(|key, schedule| {
+            let Some(peer) = key.member().filter(|_| schedule.origin == Origin::Wanted) else { return true };
+            if wanted.contains_key(&peer) {
+                return endpoints.contains_key(key);
+            }
+            schedule.origin = Origin::Leftover;
+            let is_open = schedule.is_untried() || schedule.state == TargetState::Dialling;
+            is_open && busy.contains(&peer) && untried.contains(&peer)
+        });
         for (key, at) in endpoints {
-            self.targets.entry(key).or_insert_with(|| Schedule::new(at)).from_redirect = false;
+            self.targets.entry(key).or_insert_with(|| Schedule::new(at)).origin = Origin::Wanted;
         }
+    }
+
+    /// Sets [whether this node is confined](super::LinkManager::is_confined). Targets that have failed for minutes are
+    /// then dialled less often while it has a link.
+    pub const fn set_confined(&mut self, is_confined: bool) {
+        self.is_confined = is_confined;
     }
 
     /// Resets the backoff of a member that is reachable again.
@@ -195,7 +228,7 @@ impl<T: Clone + Ord> Dialer<T> {
             self.from_redirect.insert(peer, now);
             for endpoint in endpoints {
                 let key = TargetKey::Endpoint(peer, endpoint);
-                self.targets.entry(key).or_insert_with(|| Schedule { from_redirect: true, ..Schedule::new(now) });
+                self.targets.entry(key).or_insert_with(|| Schedule { origin: Origin::Redirect, ..Schedule::new(now) });
             }
         }
     }
@@ -211,7 +244,9 @@ impl<T: Clone + Ord> Dialer<T> {
         partitioned: bool,
         jitter: f64,
     ) {
-        if self.remove_redirect_target(key) {
+        // The member has answered, so its other endpoints need no test.
+        self.targets.retain(|other, schedule| schedule.origin != Origin::Leftover || other.member() != Some(by));
+        if self.remove_one_shot_target(key) {
             return;
         }
         let Some(schedule) = self.targets.get_mut(key).filter(|schedule| schedule.state == TargetState::Dialling)
@@ -231,13 +266,13 @@ impl<T: Clone + Ord> Dialer<T> {
         schedule.enter(now, TargetState::Elsewhere(now + pause));
     }
 
-    /// Removes a one-shot target that came from a redirect. Returns whether it was one.
-    fn remove_redirect_target(&mut self, key: &TargetKey<T>) -> bool {
-        let from_redirect = self.targets.get(key).is_some_and(|schedule| schedule.from_redirect);
-        if from_redirect {
+    /// Removes a target that is dialled only once. Returns whether it was one.
+    fn remove_one_shot_target(&mut self, key: &TargetKey<T>) -> bool {
+        let is_one_shot = self.targets.get(key).is_some_and(|schedule| schedule.origin != Origin::Wanted);
+        if is_one_shot {
             self.targets.remove(key);
         }
-        from_redirect
+        is_one_shot
     }
 
     /// Returns a target's state.
@@ -274,8 +309,12 @@ impl<T: Clone + Ord> Dialer<T> {
 
     /// Records a new link, and stops dialling its target and the peer's other endpoints.
     pub fn linked(&mut self, now: Instant, key: Option<&TargetKey<T>>, peer: PeerId) {
-        // Gossip now provides the members, so redirect targets are obsolete.
-        self.targets.retain(|candidate, schedule| !schedule.from_redirect || Some(candidate) == key);
+        self.targets.retain(|candidate, schedule| match schedule.origin {
+            Origin::Wanted => true,
+            // Gossip now provides the members, so redirect targets are obsolete.
+            Origin::Redirect => Some(candidate) == key,
+            Origin::Leftover => candidate.member() != Some(peer) && Some(candidate) != key,
+        });
         for (candidate, schedule) in &mut self.targets {
             let redirected = matches!(schedule.state, TargetState::Elsewhere(_)) && schedule.leads_to == Some(peer);
             if Some(candidate) == key || candidate.member() == Some(peer) || redirected {
@@ -301,10 +340,14 @@ impl<T: Clone + Ord> Dialer<T> {
         }
     }
 
-    /// Records the loss of all links. Targets that redirected this node are retried immediately.
+    /// Records the loss of all links. Targets that redirected this node or have long failed are retried immediately.
     pub fn forsaken(&mut self, now: Instant) {
-        for schedule in self.targets.values_mut().filter(|schedule| matches!(schedule.state, TargetState::Elsewhere(_)))
-        {
+        let is_postponed = |schedule: &&mut Schedule| match schedule.state {
+            TargetState::Elsewhere(_) => true,
+            TargetState::Waiting(_) => schedule.failures > OUTAGE_FAILURES,
+            _ => false,
+        };
+        for schedule in self.targets.values_mut().filter(is_postponed) {
             schedule.enter(now, TargetState::Waiting(now));
         }
     }
@@ -312,7 +355,7 @@ impl<T: Clone + Ord> Dialer<T> {
     /// Records a failed attempt and returns whether the reason changed. `alone` means that this node has no links.
     /// `jitter` is random in 0 to 1.
     pub fn failed(&mut self, now: Instant, key: &TargetKey<T>, reason: &str, alone: bool, jitter: f64) -> bool {
-        if self.remove_redirect_target(key) {
+        if self.remove_one_shot_target(key) {
             return false;
         }
         let Some(schedule) = self.targets.get_mut(key) else { return false };
@@ -320,7 +363,12 @@ impl<T: Clone + Ord> Dialer<T> {
             return false;
         }
         let new = schedule.reason != reason;
-        schedule.back_off(now, reason, if alone { MAX_BACKOFF_ISOLATED } else { MAX_BACKOFF }, jitter);
+        let max = match self.is_confined && schedule.failures >= OUTAGE_FAILURES {
+            _ if alone => MAX_BACKOFF_ISOLATED,
+            true => MAX_BACKOFF_CONFINED,
+            false => MAX_BACKOFF,
+        };
+        schedule.back_off(now, reason, max, jitter);
         new
     }
 
@@ -378,8 +426,11 @@ impl<T: Clone + Ord> Dialer<T> {
     }
 
     fn members_being_dialled(&self) -> BTreeSet<PeerId> {
-        let dialled = self.targets.iter().filter(|(_, schedule)| schedule.state == TargetState::Dialling);
-        dialled.filter_map(|(key, _)| key.member()).collect()
+        self.members_with(|schedule| schedule.state == TargetState::Dialling)
+    }
+
+    fn members_with(&self, condition: impl Fn(&Schedule) -> bool) -> BTreeSet<PeerId> {
+        self.targets.iter().filter(|(_, schedule)| condition(schedule)).filter_map(|(key, _)| key.member()).collect()
     }
 
     /// Returns the status of every target.
@@ -402,8 +453,12 @@ impl Schedule {
             reason: String::new(),
             redirects: 0,
             leads_to: None,
-            from_redirect: false,
+            origin: Origin::Wanted,
         }
+    }
+
+    const fn is_untried(&self) -> bool {
+        matches!(self.state, TargetState::Waiting(_)) && self.failures == 0 && self.leads_to.is_none()
     }
 
     const fn waits_until(&self) -> Option<Instant> {

@@ -3,17 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use meshwork_wire::record::{Peers, Store};
 use meshwork_wire::{MemberState, PeerId};
 
 use super::{Admission, ConnectionRequest, LocalLinks, Neighbours, Occupancy, Random, View, jitter};
 use crate::event::Event;
-use crate::limits::{BUSY_DEGREE, MAX_REDIRECT_PEERS};
+use crate::limits::{BUSY_DEGREE, MAX_HUB_LINKS, MAX_MEMBERS, MAX_REDIRECT_PEERS};
 
 /// How long a slot stays reserved for an admitted initiator to complete its handshake.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Jitter that spreads out dials to members that recover together.
 const RECOVERY_JITTER: Duration = Duration::from_secs(1);
+
+/// How long a redirected initiator is remembered: past its first retry, which follows within 3 s unless it is overloaded.
+const REDIRECT_MEMORY: Duration = Duration::from_secs(15);
+
+/// How long a refusal at the capacity is reported. A node without other links retries at least every 45 s.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
 
 /// Neighbour selection and the slots reserved for inbound connections.
 #[derive(Debug)]
@@ -22,6 +29,12 @@ pub struct LinkManager {
     expected: BTreeMap<PeerId, Reservation>,
     /// An initial sync has completed, so the mesh is known.
     synced: bool,
+    /// Initiators that were redirected once, and when they are forgotten.
+    held_back: BTreeMap<PeerId, Instant>,
+    /// The limit on links of all kinds.
+    capacity: usize,
+    /// When an initiator without an alternative was last refused.
+    refused_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +63,14 @@ impl LinkManager {
     /// Creates the state for a node that knows no peers.
     #[must_use]
     pub fn new(me: PeerId, now: Instant) -> Self {
-        Self { neighbours: Neighbours::new(me, now), expected: BTreeMap::new(), synced: false }
+        Self {
+            neighbours: Neighbours::new(me, now),
+            expected: BTreeMap::new(),
+            synced: false,
+            held_back: BTreeMap::new(),
+            capacity: MAX_HUB_LINKS,
+            refused_at: None,
+        }
     }
 
     /// When to call [`Self::review`].
@@ -83,10 +103,48 @@ impl LinkManager {
             }
             Event::Member { .. } | Event::LinkDown { .. } => {}
             Event::Synced { .. } => self.synced = true,
+            Event::Restarted { peer, .. } | Event::Changed { store: Peers::ID, origin: peer } => {
+                self.retry(now, random, *peer, links);
+                return None;
+            }
             _ => return None,
         }
         self.changed(now, random, links);
         revived
+    }
+
+    /// Makes a member that never answered eligible again, because its endpoints changed or other traffic reached it.
+    pub fn retry(&mut self, now: Instant, random: Random<'_>, peer: PeerId, links: usize) {
+        if self.neighbours.retry(peer) {
+            self.changed(now, random, links);
+        }
+    }
+
+    /// Returns whether most members that this node tried never answered. See [`Dialer::set_confined`](super::Dialer::set_confined).
+    #[must_use]
+    pub fn is_confined(&self) -> bool {
+        self.neighbours.history.is_confined()
+    }
+
+    /// Completes a connection request. A node that has too few links and finds no member with room asks as one that has
+    /// no link and was redirected before.
+    #[must_use]
+    pub fn request(&self, request: ConnectionRequest) -> ConnectionRequest {
+        match self.neighbours.history.needs_hub() {
+            true => ConnectionRequest { alone: true, insists: true, ..request },
+            false => request,
+        }
+    }
+
+    /// Sets the limit on links for [`Self::knock`], from [`Gossip::link_capacity`](crate::Gossip::link_capacity).
+    pub const fn set_capacity(&mut self, capacity: usize) {
+        self.capacity = capacity;
+    }
+
+    /// Returns whether this node is at its capacity and has lately refused a node that had no alternative.
+    #[must_use]
+    pub fn is_refusing(&self, now: Instant) -> bool {
+        self.refused_at.is_some_and(|at| now < at + REFUSAL_MEMORY)
     }
 
     /// Schedules a review after members or links changed, given the current link count.
@@ -135,7 +193,7 @@ impl LinkManager {
         links: &[LinkInfo],
     ) -> bool {
         self.expected.retain(|_, expected| expected.until > now);
-        let admission = if wanted { Some(Admission::Room) } else { self.occupancy(links).admits(initiator) };
+        let admission = if wanted { Some(Admission::Room) } else { self.admits(now, peer, initiator, links) };
         let expected = admission.map(|admission| Reservation {
             until: now + RESERVATION_TIMEOUT,
             named: initiator.named,
@@ -143,6 +201,31 @@ impl LinkManager {
         });
         self.expected.extend(expected.map(|expected| (peer, expected)));
         admission.is_some()
+    }
+
+    /// Admits an initiator within the quotas, or above them if two redirects have not given it another way into the mesh.
+    fn admits(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        initiator: ConnectionRequest,
+        links: &[LinkInfo],
+    ) -> Option<Admission> {
+        let occupancy = self.occupancy(links);
+        if let Some(admission) = occupancy.admits(initiator) {
+            return Some(admission);
+        }
+        self.held_back.retain(|_, until| *until > now);
+        if !initiator.insists && self.held_back.len() < MAX_MEMBERS {
+            self.held_back.insert(peer, now + REDIRECT_MEMORY);
+        }
+        // In a mass start the first redirect can name no member yet, so the first retry is redirected too.
+        if !initiator.insists || self.held_back.remove(&peer).is_some() || !(initiator.alone || initiator.named) {
+            return None;
+        }
+        let has_room = occupancy.links < self.capacity;
+        self.refused_at = (!has_room).then_some(now);
+        has_room.then_some(Admission::Alone)
     }
 
     /// Releases a peer's reservation once its link is up. Returns whether it was admitted for having no other link.
@@ -186,5 +269,43 @@ impl View {
             named.extend(place(peer).map(|place| (peer, place)));
         }
         named
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: ConnectionRequest = ConnectionRequest { named: true, alone: true, insists: false };
+    const RETRY: ConnectionRequest = ConnectionRequest { insists: true, ..FIRST };
+
+    fn peer(number: usize) -> PeerId {
+        PeerId((number as u128).to_be_bytes())
+    }
+
+    fn sites(count: usize) -> Vec<LinkInfo> {
+        let site = |number| LinkInfo { peer: peer(number), ours: false, inbound: true, named: true, alone: true };
+        (0..count).map(site).collect()
+    }
+
+    #[test]
+    fn a_redirected_node_is_admitted_above_the_quotas_at_its_second_retry() {
+        let now = Instant::now();
+        let (mut hub, links) = (LinkManager::new(peer(5000), now), sites(100));
+        assert!(!hub.knock(now, peer(2000), FIRST, false, &links));
+        assert!(!hub.knock(now, peer(2000), RETRY, false, &links));
+        let connected = ConnectionRequest { named: false, alone: false, insists: true };
+        assert!(!hub.knock(now, peer(2000), connected, false, &links));
+        assert!(hub.knock(now, peer(2000), RETRY, false, &links));
+        assert!(!hub.is_refusing(now), "a redirect is no refusal");
+    }
+
+    #[test]
+    fn a_hub_at_its_limit_refuses_and_reports_it() {
+        let now = Instant::now();
+        let (mut hub, links) = (LinkManager::new(peer(5000), now), sites(MAX_HUB_LINKS - 1));
+        assert!(hub.knock(now, peer(2000), RETRY, false, &links) && !hub.is_refusing(now));
+        assert!(!hub.knock(now, peer(2001), RETRY, false, &links), "the last slot is reserved");
+        assert!(hub.is_refusing(now) && !hub.is_refusing(now + REFUSAL_MEMORY));
     }
 }

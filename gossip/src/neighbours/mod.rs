@@ -6,23 +6,25 @@
 //! depend only on membership, so join order and past partitions do not affect the graph. When a member fails, its ring
 //! neighbours link to each other.
 //!
-//! With several clusters, this applies within each, and [gateways](clusters) connect them.
+//! With several clusters, this applies within each, and [gateways](clusters) connect them. A node that cannot link to most
+//! members stops dialling them and looks for [hubs](history).
 //!
 //! [`LinkManager`] reports changes with [`Neighbours::changed`] and calls [`Neighbours::review`] at
 //! [`Neighbours::poll_timeout`]. [`Neighbours::chosen`] lists the members to dial and [`Neighbours::give_up`] the links
 //! to close. [`Dialer`] schedules the attempts, and the driver performs the I/O.
 //!
 //! Invariants:
-//! - A member is skipped only while it is full, or temporarily after linking to it failed.
+//! - A member is skipped only while it is full, or after linking to it failed.
 //! - Only the initiator prunes a link, one at a time, and only if both ends keep enough links. A configured link is
 //!   pruned only if the other end is over its limit and stays reachable. In a stable mesh, pruning terminates and the
 //!   links stop changing.
-//! - Unreachable members are dialled by their ring neighbours, so partitions heal.
+//! - Unreachable members are dialled by their ring neighbours, or by their former neighbours if those are confined, so partitions heal.
 
 mod admission;
 mod clusters;
 mod dialer;
 mod growth;
+mod history;
 mod manager;
 mod proximity;
 mod view;
@@ -39,12 +41,14 @@ pub use manager::{LinkInfo, LinkManager};
 pub use view::{MemberInfo, View};
 
 use growth::Growth;
+use history::{DialHistory, is_hub};
 use proximity::{RttSpread, any, farthest, is_outlier, near_one, nearer, promising, tolerance};
 
 use crate::limits::{
-    BUSY_DEGREE, FAST_PRUNE_DELAY, FULL_MESH, FULL_MESH_AGAIN, GATEWAY_RINGS, LAZY_RESELECT_DELAY, LINK_SETUP_TIMEOUT,
-    MAX_EXPLORED, MAX_LINKS, MAX_RINGS, MAX_UNREACHABLE_DIALS, MIN_LINKS, MIN_RINGS, NEAR_LINKS, NEARER_INTERVAL,
-    PRUNE_DELAY, RESELECT_DELAY, RING_GROWTH_LOG2, SECOND_DIAL_DELAY, SKIP_DURATION, STABLE_SIZE_PERIOD,
+    BUSY_DEGREE, FAST_PRUNE_DELAY, FULL_MESH, FULL_MESH_AGAIN, FULL_MESH_SETUP_TIMEOUT, GATEWAY_RINGS, HUB_DEGREE,
+    LAZY_RESELECT_DELAY, LINK_SETUP_TIMEOUT, MAX_EXPLORED, MAX_LINKS, MAX_RINGS, MAX_SKIP_DOUBLINGS,
+    MAX_UNREACHABLE_DIALS, MIN_LINKS, MIN_RINGS, NEAR_LINKS, NEARER_INTERVAL, PRUNE_DELAY, RESELECT_DELAY,
+    RING_GROWTH_LOG2, SECOND_DIAL_DELAY, SKIP_DURATION, STABLE_SIZE_PERIOD,
 };
 
 /// An established link.
@@ -82,6 +86,7 @@ pub struct Neighbours {
     /// When each surplus link became surplus.
     surplus: BTreeMap<PeerId, Instant>,
     growth: Growth,
+    history: DialHistory,
     /// The members tried in search of a low RTT, at most [`MAX_EXPLORED`].
     explored: BTreeSet<PeerId>,
     review_at: Option<Instant>,
@@ -93,7 +98,7 @@ pub struct Neighbours {
 #[derive(Debug, Clone, Copy)]
 struct Chosen {
     dial_at: Instant,
-    /// Since when the member has been reachable but unlinked.
+    /// Since when the link has been missing, if the attempt can time out.
     missing_since: Option<Instant>,
 }
 
@@ -110,6 +115,7 @@ impl Neighbours {
             skipped: BTreeMap::new(),
             surplus: BTreeMap::new(),
             growth: Growth::default(),
+            history: DialHistory::new(now),
             explored: BTreeSet::new(),
             review_at: None,
             nearer_at: now + NEARER_INTERVAL,
@@ -137,16 +143,25 @@ impl Neighbours {
     /// Records that `peer` redirected this node.
     pub fn refused(&mut self, now: Instant, random: Random<'_>, peer: PeerId, links: usize) {
         if self.sparse {
-            self.skip(now, random, peer);
+            self.skip(now, random, peer, 0);
             self.changed(now, random, links, false);
         }
+    }
+
+    /// Makes a member that never answered eligible again. Returns whether there was such a member.
+    pub(super) fn retry(&mut self, peer: PeerId) -> bool {
+        let was_silent = self.history.forget(peer);
+        if was_silent {
+            self.skipped.remove(&peer);
+        }
+        was_silent
     }
 
     /// When to call [`Self::review`].
     #[must_use]
     pub fn poll_timeout(&self) -> Instant {
-        let missing = self.chosen.values().filter_map(|choice| Some(choice.missing_since? + LINK_SETUP_TIMEOUT));
-        let missing = missing.filter(|_| self.sparse).min();
+        let missing = self.chosen.values().filter_map(|choice| choice.missing_since).min();
+        let missing = missing.map(|since| since + self.setup_timeout());
         let again = self.skipped.values().min().copied();
         let give_up = self.surplus.values().min().map(|since| self.prune_at.max(*since + self.prune_delay));
         [self.review_at, missing, again, give_up].into_iter().flatten().fold(self.nearer_at, Instant::min)
@@ -157,17 +172,27 @@ impl Neighbours {
         self.review_at = None;
         self.skipped.retain(|_, until| *until > now);
         self.measure(now, view);
+        self.history.update(now, view, own);
         self.skip_timed_out(now, random, view, own);
-        let is_skipped = |peer: PeerId| self.skipped.contains_key(&peer) && !own.links.contains_key(&peer);
+        if self.history.count_uplinks(view, own) {
+            // Members that redirected this node would now admit it.
+            self.skipped.retain(|peer, _| self.history.is_silent(*peer));
+        }
+        // A site that is a cluster of its own would otherwise try every other site as a gateway.
+        let seeks_gateways = !self.history.is_exhausted() || own.links.len() > MIN_LINKS;
+        let is_skipped = |peer: PeerId| seeks_gateways && self.is_skipped(peer) && !own.links.contains_key(&peer);
         let by_cluster = if self.sparse { view.by_cluster(self.me, is_skipped) } else { None };
         let home = by_cluster.as_ref().map_or(view, |by_cluster| &by_cluster.home);
         let (mut picks, mut lost) =
-            if self.sparse { self.on_rings(home, own, self.rings) } else { full_mesh(view, self.me) };
+            if self.sparse { self.on_rings(home, own, self.rings) } else { self.full_mesh(view) };
         if let Some(remote) = by_cluster.as_ref().and_then(|by_cluster| by_cluster.remote.as_ref()) {
             picks.extend(self.on_rings(remote, own, GATEWAY_RINGS).0);
         }
         if by_cluster.as_ref().is_some_and(|by_cluster| by_cluster.is_partitioned) {
             lost.extend(self.on_rings(view, own, self.rings).1);
+        }
+        if self.history.is_confined() {
+            lost = self.history.lost(self.me, view, own);
         }
         if self.sparse && own.links.len() >= MAX_LINKS {
             // This node is full, typically as a popular seed, and its ring neighbours skip it too.
@@ -184,14 +209,19 @@ impl Neighbours {
         if looks_nearer {
             self.nearer_at = now + NEARER_INTERVAL / 2 + jitter(NEARER_INTERVAL, random());
         }
-        if self.sparse && !growing {
+        if self.history.is_exhausted() {
+            self.more.clear();
+        } else if self.sparse && !growing {
             self.choose_more(looks_nearer, random, view, home, own, &picks);
             if by_cluster.is_some() {
                 self.add_remote_fallbacks(random, view, own, &picks);
             }
         }
         self.note_surplus(now, view, home, own, &picks);
-        let wanted: BTreeSet<PeerId> = picks.union(&lost).chain(&self.more).copied().collect();
+        let mut wanted: BTreeSet<PeerId> = picks.union(&lost).chain(&self.more).copied().collect();
+        let is_excluded = |peer| peer == self.me || wanted.contains(&peer) || self.skipped.contains_key(&peer);
+        self.history.plan_trial((now, random), view, own, is_excluded);
+        wanted.extend(self.history.trial());
         self.choose(now, random, view, own, wanted)
     }
 
@@ -236,21 +266,50 @@ impl Neighbours {
         self.rings = self.rings.clamp(lower, lower.max(upper)).clamp(MIN_RINGS, MAX_RINGS);
     }
 
-    /// Temporarily skips selected members that were not linked within [`LINK_SETUP_TIMEOUT`].
+    /// Skips the selected members that were not linked in time.
     fn skip_timed_out(&mut self, now: Instant, random: Random<'_>, view: &View, own: &LocalLinks) {
-        let mut timed_out = Vec::new();
-        for (peer, choice) in &mut self.chosen {
-            let missing = !own.links.contains_key(peer) && view.member(*peer).is_some_and(|known| known.reachable);
-            let since = missing.then(|| choice.missing_since.unwrap_or(now.max(choice.dial_at)));
-            choice.missing_since = since;
-            timed_out.extend(since.filter(|since| self.sparse && now >= *since + LINK_SETUP_TIMEOUT).map(|_| *peer));
+        let mut chosen = std::mem::take(&mut self.chosen);
+        for (peer, choice) in &mut chosen {
+            let since = choice.missing_since.unwrap_or(now.max(choice.dial_at));
+            choice.missing_since = self.can_time_out(*peer, view, own).then_some(since);
+            if choice.missing_since.is_some_and(|since| now >= since + self.setup_timeout()) {
+                let failures = self.history.unanswered(now, random, *peer);
+                self.skip(now, random, *peer, failures);
+                choice.missing_since = None;
+            }
         }
-        timed_out.into_iter().for_each(|peer| self.skip(now, random, peer));
+        self.chosen = chosen;
     }
 
-    fn skip(&mut self, now: Instant, random: Random<'_>, peer: PeerId) {
-        self.skipped.insert(peer, now + SKIP_DURATION / 2 + jitter(SKIP_DURATION, random()));
+    /// Unreachable members are dialled until they answer, and so are former neighbours in a full mesh.
+    fn can_time_out(&self, peer: PeerId, view: &View, own: &LocalLinks) -> bool {
+        let is_reachable = view.member(peer).is_some_and(|known| known.reachable);
+        let is_optional = is_reachable && (self.sparse || !self.history.has_linked(peer));
+        !own.links.contains_key(&peer) && (is_optional || self.history.trial() == Some(peer))
+    }
+
+    const fn setup_timeout(&self) -> Duration {
+        if self.sparse { LINK_SETUP_TIMEOUT } else { FULL_MESH_SETUP_TIMEOUT }
+    }
+
+    /// Skips a member, for twice as long after each of its earlier `failures`.
+    fn skip(&mut self, now: Instant, random: Random<'_>, peer: PeerId, failures: u32) {
+        let duration = SKIP_DURATION * (1 << failures.min(MAX_SKIP_DOUBLINGS));
+        self.skipped.insert(peer, now + duration / 2 + jitter(duration, random()));
         self.more.remove(&peer);
+        self.history.end_trial(peer);
+    }
+
+    fn is_skipped(&self, peer: PeerId) -> bool {
+        self.skipped.contains_key(&peer) || self.history.is_shelved(peer)
+    }
+
+    /// Returns the reachable peers that may answer, and up to [`MAX_UNREACHABLE_DIALS`] unreachable ones.
+    fn full_mesh(&self, view: &View) -> (BTreeSet<PeerId>, BTreeSet<PeerId>) {
+        let reachable = view.others(self.me).filter(|(_, known)| known.reachable).map(|(peer, _)| peer);
+        let picks = reachable.filter(|peer| self.history.has_linked(*peer) || !self.is_skipped(*peer));
+        let lost = view.walk(self.me, 0, true).filter(|(_, known)| !known.reachable).map(|(peer, _)| peer);
+        (picks.collect(), lost.take(MAX_UNREACHABLE_DIALS).collect())
     }
 
     /// Returns the previously selected members that are still eligible.
@@ -261,15 +320,18 @@ impl Neighbours {
     }
 
     fn is_eligible(&self, peer: PeerId, known: MemberInfo, own: &LocalLinks, max: usize) -> bool {
-        let free = known.degree < max && !self.skipped.contains_key(&peer);
+        let free = known.degree < max && !self.is_skipped(peer);
         known.reachable && (own.links.contains_key(&peer) || free)
     }
 
-    /// Returns the nearest eligible member in each direction of each ring, and the unreachable ones skipped.
+    /// Returns the nearest eligible member in each direction of each ring, and the unreachable ones skipped. Once the
+    /// search is exhausted, only adjacent members count. They still give every newcomer a few links if it accepts any.
     fn on_rings(&self, view: &View, own: &LocalLinks, rings: usize) -> (BTreeSet<PeerId>, BTreeSet<PeerId>) {
         let (mut picks, mut lost) = (BTreeSet::new(), BTreeSet::new());
+        let is_exhausted = self.history.is_exhausted();
+        let is_eligible = |(peer, known): &(PeerId, MemberInfo)| self.is_eligible(*peer, *known, own, MAX_LINKS);
         for ring in 0..MAX_RINGS {
-            if ring >= rings && picks.len() >= 2 * rings {
+            if ring >= rings && (picks.len() >= 2 * rings || is_exhausted) {
                 break;
             }
             for forwards in [true, false] {
@@ -278,9 +340,9 @@ impl Neighbours {
                     if !known.reachable && ring < rings && lost.len() < MAX_UNREACHABLE_DIALS {
                         lost.insert(*peer);
                     }
-                    self.is_eligible(*peer, *known, own, MAX_LINKS)
+                    known.reachable && (is_exhausted || is_eligible(&(*peer, *known)))
                 });
-                picks.extend(pick.map(|(peer, _)| peer));
+                picks.extend(pick.filter(is_eligible).map(|(peer, _)| peer));
             }
         }
         (picks, lost)
@@ -380,17 +442,23 @@ impl Neighbours {
         let at_home = own.links.keys().filter(|peer| home.member(**peer).is_some()).count();
         let remote =
             |peer: &PeerId| at_home >= MIN_LINKS && view.member(*peer).is_some() && home.member(*peer).is_none();
+        let has_more_than = |peer: &PeerId, links| view.member(*peer).is_some_and(|known| known.degree > links);
+        let overrun = |peer: &PeerId| has_more_than(peer, MAX_LINKS);
+        // A confined node could not replace a link to a hub, and neither could another hub.
+        let is_uplink = |peer: &PeerId| {
+            self.history.is_confined() && overrun(peer) || is_hub(own) && has_more_than(peer, HUB_DEGREE)
+        };
         let needed = |peer: &PeerId, link: &LocalLink| {
-            !link.dialled || link.kept || picks.contains(peer) || !(spare(peer) || remote(peer))
+            !link.dialled || link.kept || picks.contains(peer) || is_uplink(peer) || !(spare(peer) || remote(peer))
         };
         let crowded = own.links.len() + NEAR_LINKS >= MAX_LINKS;
         self.prune_delay = if crowded { FAST_PRUNE_DELAY } else { PRUNE_DELAY };
         let too_many = own.links.len() > enough;
-        let overrun = |peer: &PeerId| view.member(*peer).is_some_and(|known| known.degree > MAX_LINKS);
+        let may_prune = self.sparse && own.links.len() > MIN_LINKS;
         let surplus = own
             .links
             .iter()
-            .filter(|(peer, link)| self.sparse && (too_many || overrun(peer) || remote(peer)) && !needed(peer, link));
+            .filter(|(peer, link)| may_prune && (too_many || overrun(peer) || remote(peer)) && !needed(peer, link));
         self.surplus = surplus.map(|(peer, _)| (*peer, self.surplus.get(peer).copied().unwrap_or(now))).collect();
     }
 
@@ -409,9 +477,8 @@ impl Neighbours {
             if self.chosen.contains_key(&peer) {
                 continue;
             }
-            let reachable = view.member(peer).is_some_and(|known| known.reachable);
             let dial_at = now + self.dial_delay(peer, own, random);
-            let missing_since = (reachable && !own.links.contains_key(&peer)).then_some(dial_at);
+            let missing_since = self.can_time_out(peer, view, own).then_some(dial_at);
             self.chosen.insert(peer, Chosen { dial_at, missing_since });
             changed = true;
         }
@@ -426,13 +493,6 @@ impl Neighbours {
         let second = if self.me < peer || self.more.contains(&peer) { Duration::ZERO } else { SECOND_DIAL_DELAY };
         second + jitter(RESELECT_DELAY, random())
     }
-}
-
-/// Returns all reachable peers, and up to [`MAX_UNREACHABLE_DIALS`] unreachable ones.
-fn full_mesh(view: &View, me: PeerId) -> (BTreeSet<PeerId>, BTreeSet<PeerId>) {
-    let reachable = view.others(me).filter(|(_, known)| known.reachable).map(|(peer, _)| peer);
-    let lost = view.walk(me, 0, true).filter(|(_, known)| !known.reachable).map(|(peer, _)| peer);
-    (reachable.collect(), lost.take(MAX_UNREACHABLE_DIALS).collect())
 }
 
 /// Returns a random fraction of `whole`.

@@ -129,8 +129,8 @@ impl Gossip {
         if self.is_foreign(summary.short_version) {
             self.want(from, summary);
         } else if summary.short_version != self.own_replica().short_version()
-            && let Some(bit) = self.links.get(&from).map(|link| link.bit)
-            && (again || self.members.get(SELF).is_some_and(|own| !own.informed.has(bit)))
+            && let Some(slot) = self.links.get(&from).map(|link| link.slot)
+            && (again || self.members.get(SELF).is_some_and(|own| !own.informed.has(slot)))
         {
             self.resend(from, SELF);
         }

@@ -9,7 +9,7 @@ use meshwork_wire::{Incarnation, PeerId, frame};
 
 use crate::frames::{Delta, Manifest, ShortVersion, Summary, Version};
 use crate::hash::{EMPTY, ShortHash, sha256, short_hash};
-use crate::limits::MAX_VALUE;
+use crate::limits::{HUB_DEGREE, MAX_VALUE};
 use crate::store::block::{Block, Changes, InvalidState};
 
 /// Domain separation label for Merkle leaves.
@@ -27,6 +27,8 @@ pub(crate) struct Replica {
     pub(crate) leaf: ShortHash,
     /// Number of advertised links.
     pub(crate) degree: u32,
+    /// The remote ends of a hub's links, sorted. Its block is too long to scan for every update that it forwards.
+    hub_links: Box<[PeerId]>,
     /// Hash of the advertised cluster name.
     pub(crate) cluster: u64,
 }
@@ -37,7 +39,16 @@ impl Replica {
         let leaf = short_hash(&sha256(&[LEAF, &frame::encode(&(manifest.origin, manifest.version))]));
         let degree = u32::try_from(peers_in(&block).count()).unwrap_or(u32::MAX);
         let cluster = cluster_in(&block);
-        Self { manifest, block, leaf, degree, cluster }
+        let hub_links = if degree as usize > HUB_DEGREE { peers_in(&block).collect() } else { Box::default() };
+        Self { manifest, block, leaf, degree, hub_links, cluster }
+    }
+
+    /// Returns whether the origin advertises a link to `peer`.
+    pub(crate) fn has_link(&self, peer: PeerId) -> bool {
+        match self.hub_links.is_empty() {
+            true => claims_link(&self.block, peer),
+            false => self.hub_links.binary_search(&peer).is_ok(),
+        }
     }
 
     pub(crate) const fn version(&self) -> Version {

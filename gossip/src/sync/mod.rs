@@ -68,7 +68,7 @@ impl Gossip {
             Ok(replica) => {
                 self.counters.deltas += 1;
                 let served = self.served_by(from);
-                let number = self.install(now, from, origin, replica, served, low_priority);
+                let number = self.install(now, from, origin, replica, &served, low_priority);
                 self.note_change(number, before, low_priority, bytes.into());
                 Ok(())
             }
@@ -111,7 +111,7 @@ impl Gossip {
         from: PeerId,
         origin: PeerId,
         replica: Arc<Replica>,
-        served: LinkSet,
+        served: &LinkSet,
         low_priority: bool,
     ) -> u32 {
         let number = self.learn(now, origin, replica.manifest.origin, replica.incarnation());
@@ -128,8 +128,9 @@ impl Gossip {
             self.members.links_changed(number, &before);
         }
         self.emit_changed(&stores, origin);
-        let source = self.links.get(&from).map_or(LinkSet::default(), |link| link.bit);
-        let informed = self.satisfied(origin, short_version).with(source).with(served);
+        let mut informed = self.satisfied(origin, short_version);
+        informed.merge(served);
+        self.links.get(&from).into_iter().for_each(|link| informed.insert(link.slot));
         self.broadcast(number, informed);
         number
     }

@@ -13,7 +13,7 @@ use crate::event::Event;
 use crate::frames::{Base, Frame, ShortVersion, Summary};
 use crate::gossip::Gossip;
 use crate::limits::{MAX_PULL_DURATION, MIN_PULL_SIZE, PULL_TIMEOUT, PULL_WINDOW, PULLS_PER_REQUEST};
-use crate::link::{Link, LinkSet};
+use crate::link::{Link, LinkSet, Slot};
 
 /// Pull queue capacity to retain. Only the initial sync needs much more.
 const RETAINED_PULL_QUEUE: usize = 64;
@@ -26,18 +26,14 @@ pub(crate) struct Want {
     size: u32,
     /// Links that announced that version.
     latest: LinkSet,
-    /// Links that announced another newer version, so that a false announcement cannot hide a real one.
-    others: LinkSet,
+    /// Links that announced any newer version, so that a false announcement cannot hide a real one.
+    all: LinkSet,
 }
 
 impl Want {
-    const fn links(&self) -> LinkSet {
-        self.latest.with(self.others)
-    }
-
-    const fn drop_link(&mut self, link: LinkSet) {
-        self.latest = self.latest.without(link);
-        self.others = self.others.without(link);
+    fn drop_link(&mut self, slot: Slot) {
+        self.latest.remove(slot);
+        self.all.remove(slot);
     }
 }
 
@@ -62,20 +58,21 @@ impl Gossip {
         if former.is_some_and(|former| former.short_version() >= short_version) {
             return;
         }
-        let Some(link) = self.links.get_mut(&from).filter(|link| !link.bit.is_empty()) else { return };
-        let fresh = Want { short_version, size, latest: LinkSet::default(), others: LinkSet::default() };
+        let Some(link) = self.links.get_mut(&from) else { return };
+        let fresh = Want { short_version, size, latest: LinkSet::default(), all: LinkSet::default() };
         let known = self.wants.get(&origin);
-        if !known.is_some_and(|want| want.links().has(link.bit)) && !link.want(origin) {
+        if !known.is_some_and(|want| want.all.has(link.slot)) && !link.want(origin) {
             return;
         }
         let want = self.wants.entry(origin).or_insert(fresh);
         if short_version > want.short_version {
-            (want.others, want.latest) = (want.links(), LinkSet::default());
-            (want.short_version, want.size) = (short_version, size);
+            (want.short_version, want.size, want.latest) = (short_version, size, LinkSet::default());
         }
-        want.drop_link(link.bit);
-        let place = if short_version == want.short_version { &mut want.latest } else { &mut want.others };
-        *place = place.with(link.bit);
+        want.drop_link(link.slot);
+        want.all.insert(link.slot);
+        if short_version == want.short_version {
+            want.latest.insert(link.slot);
+        }
     }
 
     /// Returns whether to admit an unknown origin. It must be announced by two neighbours or fit the link's rate limit.
@@ -83,8 +80,8 @@ impl Gossip {
     pub(crate) fn admits(&mut self, now: Instant, from: PeerId, origin: PeerId) -> bool {
         let expected = self.members.is_expected(origin);
         let Some(link) = self.links.get_mut(&from) else { return false };
-        let vouching = self.wants.get(&origin).map_or(LinkSet::default(), Want::links).with(link.bit);
-        vouching.count() >= 2 || (expected && link.expected.admit(now)) || link.newcomers.admit(now)
+        let is_confirmed = self.wants.get(&origin).is_some_and(|want| want.all.has_other_than(link.slot));
+        is_confirmed || (expected && link.expected.admit(now)) || link.newcomers.admit(now)
     }
 
     pub(crate) fn flush_pulls(&mut self, now: Instant) {
@@ -104,8 +101,8 @@ impl Gossip {
         while states.len() + bases.len() < PULLS_PER_REQUEST {
             let Some(link) = self.links.get_mut(&peer).filter(|link| link.pull_bytes < PULL_WINDOW) else { break };
             let Some(origin) = link.pull_queue.pop_front() else { break };
-            let bit = link.bit;
-            let Some(want) = self.wants.get(&origin).filter(|want| want.links().has(bit)) else { continue };
+            let slot = link.slot;
+            let Some(want) = self.wants.get(&origin).filter(|want| want.all.has(slot)) else { continue };
             let size = (want.size as usize).max(MIN_PULL_SIZE);
             if self.is_pulled(origin, peer) || !self.may_become_member(now, peer, origin) {
                 continue;
@@ -207,40 +204,38 @@ impl Gossip {
     /// announcement is gone, because its pull blocked the others.
     pub(crate) fn drop_source(&mut self, origin: PeerId, from: PeerId) {
         self.needs_flush = true;
-        let Some(bit) = self.links.get(&from).map(|link| link.bit) else { return };
+        let Some(slot) = self.links.get(&from).map(|link| link.slot) else { return };
         let Some(want) = self.wants.get_mut(&origin) else { return };
-        let claimed = usize::from(want.links().has(bit));
-        want.drop_link(bit);
-        let rest = want.links();
-        if rest.is_empty() {
-            self.wants.remove(&origin);
-        }
+        let claimed = usize::from(want.all.has(slot));
+        want.drop_link(slot);
         for link in self.links.values_mut() {
-            if link.bit == bit {
+            if link.slot == slot {
                 link.wants = link.wants.saturating_sub(claimed);
-            } else if rest.has(link.bit) {
+            } else if want.all.has(link.slot) {
                 link.pull_queue.push_back(origin);
             }
+        }
+        if want.all.is_empty() {
+            self.wants.remove(&origin);
         }
     }
 
     /// Records a received version and returns the links that announced it. Pulls of a newer version stay pending.
     pub(crate) fn satisfied(&mut self, origin: PeerId, short_version: ShortVersion) -> LinkSet {
-        let Some(want) = self.wants.get(&origin).filter(|want| want.short_version <= short_version) else {
+        let Some((_, want)) =
+            self.wants.extract_if(origin..=origin, |_, want| want.short_version <= short_version).next()
+        else {
             return LinkSet::default();
         };
-        let (all, same) =
-            (want.links(), if want.short_version == short_version { want.latest } else { LinkSet::default() });
-        self.wants.remove(&origin);
-        for link in self.links.values_mut().filter(|link| all.has(link.bit)) {
+        for link in self.links.values_mut().filter(|link| want.all.has(link.slot)) {
             link.wants = link.wants.saturating_sub(1);
         }
-        same
+        if want.short_version == short_version { want.latest } else { LinkSet::default() }
     }
 
     /// Removes a closed or replaced link and reassigns its pulls.
     pub(crate) fn forget_link(&mut self, peer: PeerId) {
-        let Some(bit) = self.links.get(&peer).map(|link| link.bit) else { return };
+        let Some(slot) = self.links.get(&peer).map(|link| link.slot) else { return };
         let pulled: Vec<PeerId> =
             self.pulls.keys().filter(|(_, from)| *from == peer).map(|(origin, _)| *origin).collect();
         for origin in pulled {
@@ -248,13 +243,13 @@ impl Gossip {
             self.drop_source(origin, peer);
         }
         let wanted: Vec<PeerId> =
-            self.wants.iter().filter(|(_, want)| want.links().has(bit)).map(|(origin, _)| *origin).collect();
+            self.wants.iter().filter(|(_, want)| want.all.has(slot)).map(|(origin, _)| *origin).collect();
         wanted.into_iter().for_each(|origin| self.drop_source(origin, peer));
         for known in &mut self.members.list {
-            known.informed = known.informed.without(bit);
-            known.pending = known.pending.without(bit);
+            known.informed.remove(slot);
+            known.pending.remove(slot);
         }
-        self.slots = self.slots.without(bit);
+        self.slots.remove(slot);
         let queued = self.links.remove(&peer).map_or(0, |link| link.queue.len());
         self.unqueue(queued);
     }

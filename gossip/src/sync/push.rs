@@ -15,7 +15,6 @@ use crate::gossip::Gossip;
 use crate::limits::{ANNOUNCE_INTERVAL, LOW_PRIORITY_DELAY_PER_MEMBER, MAX_BATCH, MAX_LOW_PRIORITY_DELAY};
 use crate::link::{Link, LinkSet};
 use crate::membership::SELF;
-use crate::store::replica::peers_in;
 
 /// Maximum deltas of one member pushed together. Longer chains are announced instead.
 const MAX_CHAIN: usize = 8;
@@ -30,9 +29,9 @@ impl Gossip {
         known.informed = informed;
         self.needs_flush = true;
         for (peer, link) in &mut self.links {
-            let lacks = *peer != known.id && !(known.informed.has(link.bit) || known.pending.has(link.bit));
+            let lacks = *peer != known.id && !(known.informed.has(link.slot) || known.pending.has(link.slot));
             if lacks {
-                known.pending = known.pending.with(link.bit);
+                known.pending.insert(link.slot);
                 link.push_queue.push(number);
             }
         }
@@ -71,7 +70,7 @@ impl Gossip {
     /// Expedites a member's update on links where an earlier version is delayed.
     fn expedite(&mut self, number: u32) {
         let Some(known) = self.members.get(number) else { return };
-        for link in self.links.values_mut().filter(|link| known.pending.has(link.bit)) {
+        for link in self.links.values_mut().filter(|link| known.pending.has(link.slot)) {
             if !link.push_queue.contains(&number) {
                 link.push_queue.push(number);
             }
@@ -81,20 +80,18 @@ impl Gossip {
     /// Queues a member's state on one link, even if it was sent before.
     pub(crate) fn resend(&mut self, to: PeerId, number: u32) {
         let (Some(known), Some(link)) = (self.members.get_mut(number), self.links.get_mut(&to)) else { return };
-        known.informed = known.informed.without(link.bit);
+        known.informed.remove(link.slot);
         self.needs_flush = true;
-        if known.id != to && !known.pending.has(link.bit) {
-            known.pending = known.pending.with(link.bit);
+        if known.id != to && !known.pending.has(link.slot) {
+            known.pending.insert(link.slot);
             link.push_queue.push(number);
         }
     }
 
     /// Returns the neighbours shared with `from`. They receive its updates from it or from its source.
     pub(crate) fn served_by(&self, from: PeerId) -> LinkSet {
-        let replica = self.members.of(from);
-        let theirs = replica.into_iter().flat_map(|replica| peers_in(&replica.block));
-        let ours = theirs.filter_map(|peer| self.links.get(&peer));
-        ours.fold(LinkSet::default(), |mask, link| mask.with(link.bit))
+        let Some(replica) = self.members.of(from) else { return LinkSet::default() };
+        self.links.iter().filter(|(peer, _)| replica.has_link(**peer)).map(|(_, link)| link.slot).collect()
     }
 
     pub(crate) fn flush_updates(&mut self, now: Instant) {
@@ -127,8 +124,8 @@ impl Gossip {
             let fresh = self.fresh.get(&number).filter(|chain| !chain.is_empty());
             match fresh.filter(|_| is_eager && pushed < MAX_BATCH && link.load.is_light(now)) {
                 Some(chain) => {
-                    known.pending = known.pending.without(link.bit);
-                    known.informed = known.informed.with(link.bit);
+                    known.pending.remove(link.slot);
+                    known.informed.insert(link.slot);
                     pushed += chain.iter().map(|delta| delta.len()).sum::<usize>();
                     changes.extend(chain.iter().cloned());
                 }
@@ -171,13 +168,13 @@ impl Gossip {
         if now < due {
             return self.arm(due);
         }
-        let (numbers, bit) = (std::mem::take(&mut link.announce), link.bit);
+        let (numbers, slot) = (std::mem::take(&mut link.announce), link.slot);
         (link.announced, link.announce_at) = (Some(now), None);
         let summary = |number: u32| {
             let known = self.members.get_mut(number)?;
-            known.pending = known.pending.without(bit);
-            let lacks = !known.informed.has(bit);
-            known.informed = known.informed.with(bit);
+            known.pending.remove(slot);
+            let lacks = !known.informed.has(slot);
+            known.informed.insert(slot);
             let may = lacks && (number != SELF || may_send_local);
             known.replica.as_ref().filter(|_| may).map(|replica| replica.summary(known.id))
         };
@@ -199,14 +196,14 @@ impl Gossip {
         if summary.origin == self.id {
             return self.compare_own(from, summary, again);
         }
-        let Some(bit) = self.links.get(&from).map(|link| link.bit) else { return };
+        let Some(slot) = self.links.get(&from).map(|link| link.slot) else { return };
         let number = self.members.find(summary.origin);
         let known = number.and_then(|number| self.members.get_mut(number));
         let (Some(number), Some(known)) = (number, known) else { return self.want(from, summary) };
         match known.replica.as_ref().map(|replica| summary.short_version.cmp(&replica.short_version())) {
             None | Some(std::cmp::Ordering::Greater) => self.want(from, summary),
-            Some(std::cmp::Ordering::Equal) => known.informed = known.informed.with(bit),
-            Some(std::cmp::Ordering::Less) if again || !known.informed.has(bit) => self.resend(from, number),
+            Some(std::cmp::Ordering::Equal) => known.informed.insert(slot),
+            Some(std::cmp::Ordering::Less) if again || !known.informed.has(slot) => self.resend(from, number),
             Some(std::cmp::Ordering::Less) => {}
         }
     }

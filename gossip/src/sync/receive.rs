@@ -118,7 +118,7 @@ impl Gossip {
             self.store_recovered(replica);
         } else {
             self.counters.snapshots += 1;
-            self.install(now, from, origin, replica, LinkSet::default(), false);
+            self.install(now, from, origin, replica, &LinkSet::default(), false);
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Direction;
+use meshwork_gossip::limits::MAX_HUB_LINKS;
 use meshwork_identity::KeyId;
 use meshwork_tunnel::{StreamInput, StreamSink, stream_address};
 use meshwork_wire::PeerId;
@@ -18,8 +19,9 @@ use tokio::time::{sleep, timeout};
 use super::error::TcpError;
 use super::frame::{HEADER_LEN, Header, KEEPALIVE, SendQueue};
 
-/// Inbound connections are refused from this total.
-const MAX_STREAMS: usize = 512;
+/// Inbound connections are refused from this total. It exceeds a hub's links, so the limit that `status` reports comes
+/// first.
+const MAX_STREAMS: usize = 2 * MAX_HUB_LINKS;
 /// One in each direction, and their predecessors until those time out.
 const MAX_STREAMS_PER_PEER: usize = 4;
 

@@ -241,6 +241,11 @@ impl Peering {
         self.neighbours.schedule_review(now, &self.links);
     }
 
+    /// The tunnel has found a direct path to a peer, so a control link may work too.
+    pub(crate) fn direct_path_found(&mut self, now: Instant, peer: PeerId) {
+        self.neighbours.retry(now, &self.links, peer);
+    }
+
     /// Reviews the neighbour selection if that is due, and closes a surplus link.
     pub(crate) fn review(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         if let Some(peer) = self.neighbours.review(now, mesh, &self.links) {
@@ -500,6 +505,11 @@ impl Peering {
             ("queue_full", self.dropped_frames),
             ("sent_elsewhere", self.neighbours.redirects()),
         ]
+    }
+
+    /// Why this node refuses nodes that depend on it.
+    pub(crate) fn capacity_fault(&self, now: Instant) -> Option<String> {
+        self.neighbours.capacity_fault(now, &self.links)
     }
 
     /// Why a node with targets has no link.

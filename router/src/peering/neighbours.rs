@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Event;
-use meshwork_gossip::limits::{EAGER_MESH_SIZE, MIN_LINKS};
+use meshwork_gossip::limits::{EAGER_MESH_SIZE, MAX_HUB_LINKS, MIN_LINKS};
 use meshwork_gossip::neighbours::{ConnectionRequest, LinkInfo, LinkManager, LocalLink, LocalLinks};
 use meshwork_wire::PeerId;
 
@@ -77,6 +77,28 @@ impl Neighbours {
         }
     }
 
+    /// Dials a peer that never answered again, if it is selected.
+    pub(super) fn retry(&mut self, now: Instant, links: &Links, peer: PeerId) {
+        self.choice.retry(now, &mut random::number, peer, links.len());
+    }
+
+    /// Why nodes that can reach no other member are being refused.
+    pub(super) fn capacity_fault(&self, now: Instant, links: &Links) -> Option<String> {
+        let cause = match links.len() < MAX_HUB_LINKS {
+            true => {
+                "its gossip state has no room to publish more; move pods, DNS records or services to other nodes, or"
+            }
+            false => "that is the limit;",
+        };
+        self.choice.is_refusing(now).then(|| {
+            format!(
+                "refusing nodes that can reach no other member: this node has {} control links and {cause} \
+                 give those nodes another reachable member with `meshctl connect`",
+                links.len()
+            )
+        })
+    }
+
     /// Returns whether the peer was accepted above the connection limit.
     pub(super) fn peer_connected(&mut self, peer: PeerId) -> bool {
         self.choice.came(peer)
@@ -114,6 +136,7 @@ impl Neighbours {
         if !mesh.config().discovery {
             return None;
         }
+        self.dialer.set_confined(self.choice.is_confined());
         let surplus = self.choice.give_up(now, &mut random::number, &own, |peer| gossip.can_spare(peer))?;
         self.dialer.given_up(now, surplus, jitter());
         Some(surplus)
@@ -148,7 +171,7 @@ impl Neighbours {
             let is_reachable = self.dialer.leads_to(&key).is_some_and(|peer| mesh.gossip().reaches(peer));
             let caller =
                 ConnectionRequest { named: key.member().is_none() && !is_reachable, alone: links.is_empty(), insists };
-            (key, caller)
+            (key, self.choice.request(caller))
         };
         due.into_iter().map(with_priority).collect()
     }
@@ -208,6 +231,7 @@ impl Neighbours {
             named: link.sender.caller.named,
             alone: link.over_limit,
         });
+        self.choice.set_capacity(mesh.gossip().link_capacity());
         let answer = if self.choice.knock(now, peer, caller, is_wanted, &held.collect::<Vec<_>>()) {
             Answer::Welcome
         } else {

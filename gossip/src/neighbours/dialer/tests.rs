@@ -207,3 +207,32 @@ fn a_pruned_target_uses_a_long_backoff() {
     assert!(again >= now + Duration::from_secs(60));
     assert_eq!(dialer.due(again, no_links), [Due { key: named("a"), insists: true }]);
 }
+
+#[test]
+fn each_endpoint_is_dialled_once_even_if_the_selection_ends_first() {
+    let (now, mut dialer) = (Instant::now(), Dialer::default());
+    let endpoints = [1, 2, 3].map(|port| SocketAddr::new(endpoint().ip(), port));
+    dialer.discover(&BTreeMap::from([(PEER, (now, endpoints.to_vec()))]));
+    for address in endpoints {
+        let key = TargetKey::Endpoint(PEER, address);
+        assert_eq!(due(&mut dialer, now, no_links), std::slice::from_ref(&key));
+        dialer.discover(&BTreeMap::new());
+        dialer.failed(now, &key, "no answer", false, 0.5);
+    }
+    assert_eq!(dialer.status().count(), 0);
+}
+
+#[test]
+fn a_confined_node_backs_off_further_until_it_loses_its_last_link() {
+    let (mut now, mut dialer) = (Instant::now(), Dialer::default());
+    dialer.set_confined(true);
+    dialer.connect(now, target("a"));
+    for failures in 0..OUTAGE_FAILURES + 2 {
+        now = dialer.poll_timeout().expect("another attempt");
+        due(&mut dialer, now, no_links);
+        dialer.failed(now, &named("a"), "no answer", false, 0.5);
+        assert_eq!(dialer.poll_timeout() > Some(now + MAX_BACKOFF), failures >= OUTAGE_FAILURES);
+    }
+    dialer.forsaken(now);
+    assert_eq!(dialer.poll_timeout(), Some(now));
+}

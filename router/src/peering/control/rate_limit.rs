@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use meshwork_gossip::limits::MAX_HUB_LINKS;
 use meshwork_wire::PeerId;
 
 /// Burst size in bytes. A joining node receives the records of thousands of peers over a few links.
@@ -26,7 +27,7 @@ const DATAGRAM_BYTES_PER_SECOND: f64 = 8.0 * 1024.0;
 const FRAME_COST: usize = 64;
 
 /// Exceeds the connection limit, so that a reconnecting peer's bucket is not evicted.
-const MAX_BUCKETS: usize = 256;
+const MAX_BUCKETS: usize = MAX_HUB_LINKS + 256;
 
 /// A token bucket, in bytes.
 #[derive(Debug)]
@@ -121,7 +122,7 @@ mod tests {
         let spend = |limiter: Arc<Mutex<RateLimiter>>, bytes| limiter.lock().expect("whole").charge(start, bytes);
         assert!(spend(limiters.of(peer(0), start), BURST as usize - FRAME_COST).is_zero());
         assert!(!spend(limiters.of(peer(0), start), 1).is_zero(), "the same bucket");
-        for number in 1..10 * MAX_BUCKETS {
+        for number in 1..2 * MAX_BUCKETS {
             assert!(spend(limiters.of(peer(number), start), 1000).is_zero(), "another peer's bucket");
         }
         assert_eq!(limiters.0.len(), MAX_BUCKETS);

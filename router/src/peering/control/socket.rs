@@ -20,8 +20,8 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::inbound_probe::InboundProbes;
 
-/// Bounds memory under a flood. Even a mesh of 1,000 nodes queues only a few datagrams at a time.
-const QUEUE_DATAGRAMS: usize = 1024;
+/// Bounds memory under a flood. A hub sends its heartbeats together, and so receives an acknowledgement per link at once.
+const QUEUE_DATAGRAMS: usize = 2 * meshwork_gossip::limits::MAX_HUB_LINKS;
 
 /// Covers jumbo frames.
 const MAX_DATAGRAM_BYTES: usize = 9216;

@@ -107,6 +107,7 @@ impl World {
         if driver.choice.poll_timeout() <= now {
             let own = own_links(gossip, &state.ends, &driver.dialer, |far| self.ids[far]);
             discover |= driver.choice.review(now, &mut || random.draw(), &gossip.view(), &own);
+            driver.dialer.set_confined(driver.choice.is_confined());
             given_up = driver.choice.give_up(now, &mut || random.draw(), &own, |peer| gossip.can_spare(peer));
         }
         if discover {
@@ -131,9 +132,10 @@ impl World {
         let reached = |key: &TargetKey<usize>| driver.dialer.leads_to(key).is_some_and(|peer| gossip.reaches(peer));
         let as_caller = |Due { key, insists }: Due<usize>| {
             let named = key.member().is_none() && !reached(&key);
-            (key, ConnectionRequest { named, alone, insists })
+            (key, driver.choice.request(ConnectionRequest { named, alone, insists }))
         };
         let calls: Vec<(TargetKey<usize>, ConnectionRequest)> = due.into_iter().map(as_caller).collect();
+        state.dials += calls.len() as u64;
         for (key, caller) in calls {
             let to = match &key {
                 TargetKey::Named(seed) => Some(*seed),
@@ -213,6 +215,7 @@ impl World {
         };
         let held: Vec<LinkInfo> = state.ends.iter().map(held).collect();
         let wanted = state.ends.contains_key(&call.from) || driver.dialer.names(peer);
+        state.gossip.iter().for_each(|gossip| driver.choice.set_capacity(gossip.link_capacity()));
         driver.choice.knock(now, peer, call.caller, wanted, &held)
     }
 

@@ -57,6 +57,8 @@ pub(super) struct Node {
     /// Its connections, by remote node.
     pub(super) ends: BTreeMap<usize, End>,
     pub(super) sent: u64,
+    /// Connection attempts, whose bytes are not part of `sent`.
+    pub(super) dials: u64,
     /// Bitmap of the members it sees as alive.
     alive: Vec<u64>,
     living: usize,
@@ -88,6 +90,7 @@ impl Node {
             access: InboundAccess::Open,
             ends: BTreeMap::new(),
             sent: 0,
+            dials: 0,
             alive: vec![0; count.div_ceil(64)],
             living: 0,
         }
@@ -192,6 +195,12 @@ impl World {
     #[must_use]
     pub fn sent(&self, node: usize) -> u64 {
         self.nodes[node].sent
+    }
+
+    /// Connection attempts that a node has made.
+    #[must_use]
+    pub fn dials(&self, node: usize) -> u64 {
+        self.nodes[node].dials
     }
 
     /// Makes every node publish realistic entries from its next start.
