@@ -12,7 +12,7 @@ use meshwork_api::check::Check;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::{Installation, Step};
-use meshwork_api::model::{Paths, PeerState, Peers, Status};
+use meshwork_api::model::{PathsReport, PeerState, Peers, Status};
 use meshwork_wire::PeerId;
 
 use crate::cli::Global;
@@ -113,7 +113,7 @@ fn check_running(client: &Client, status: &Status, probed: Vec<Step>) -> anyhow:
         steps.push(Step::good("health", "no known problems"));
     }
     steps.extend(probed);
-    let (peers, paths) = (client.get::<Peers>("/v1/peers")?, client.get::<Paths>("/v1/paths")?);
+    let (peers, paths) = (client.get::<Peers>("/v1/peers")?, client.get::<PathsReport>("/v1/paths")?);
     steps.push(Step::of("paths", all_up(&peers, &paths)));
     let findings = client.get::<Check>("/v1/ipam/check")?.findings.len();
     steps.push(Step::of(
@@ -126,11 +126,12 @@ fn check_running(client: &Client, status: &Status, probed: Vec<Step>) -> anyhow:
     Ok(Installation::new(true, steps))
 }
 
-/// Checks that every live peer has a working path.
-fn all_up(peers: &Peers, paths: &Paths) -> Result<String, String> {
+/// Checks that every live peer has a working path, or needs none.
+fn all_up(peers: &Peers, PathsReport { paths, idle, .. }: &PathsReport) -> Result<String, String> {
     let others: Vec<_> = peers.peers.iter().filter(|peer| !peer.is_self && peer.state == PeerState::Alive).collect();
     let path_to = |peer: PeerId| paths.paths.iter().find(|path| path.peer == peer);
-    for peer in &others {
+    let in_use: Vec<_> = others.iter().filter(|peer| !idle.contains(&peer.id)).collect();
+    for peer in &in_use {
         match path_to(peer.id) {
             Some(path) if path.up => {}
             path => {
@@ -141,6 +142,8 @@ fn all_up(peers: &Peers, paths: &Paths) -> Result<String, String> {
     }
     Ok(if others.is_empty() {
         "no live peers".to_owned()
+    } else if in_use.len() < others.len() {
+        format!("packets reach {} of {} other nodes; the other paths are idle", in_use.len(), others.len())
     } else {
         format!("packets reach all other nodes ({})", others.len())
     })

@@ -529,13 +529,18 @@ impl Node {
             for mut change in self.io.tunnel.turns() {
                 let Some(endpoint) = self.fallback.real_address(change.endpoint) else { continue };
                 change.endpoint = endpoint;
+                if change.via.is_empty() {
+                    self.peering.direct_path_found(now, change.peer);
+                }
                 self.path_monitor.path_changed(&self.mesh, change);
             }
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());
             self.io.kernel.take_news().into_iter().for_each(|news| datapath::record_news(events, news));
-            self.dirty.overlay |= self.path_monitor.update(&self.mesh, self.paths().paths, self.host.mtu());
+            let paths = self.paths().paths;
+            self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
+            self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, reasons) = (self.is_ready(&kernel, &ipam), self.reasons(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &reasons);

@@ -105,6 +105,7 @@ impl Node {
     pub(super) fn reasons(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<String> {
         let mut reasons = Vec::from_iter(self.peering.fault());
         reasons.extend(self.fallback.faults(reasons.is_empty()));
+        reasons.extend(self.peering.capacity_fault(Instant::now()));
         reasons.extend(self.own.faults(ipam));
         reasons.extend(self.health.faults().chain(self.self_test.fault()));
         reasons.extend(ipam::report::faults(&self.mesh, &self.io.allocator.view()));

@@ -12,6 +12,7 @@ pub(crate) mod endpoints;
 pub(crate) mod monitor;
 pub(crate) mod nat;
 pub(crate) mod native;
+mod on_demand;
 pub(crate) mod probe_socket;
 pub(crate) mod report;
 pub(crate) mod self_test;

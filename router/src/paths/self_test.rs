@@ -1,10 +1,12 @@
 //! Schedules the encryption self-test ([`super::capture`]) for one peer after another, and holds its result.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4AddrRange};
-use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PathKind};
+use meshwork_api::model::{EncryptionTest, EncryptionTestResult, Path, PathKind};
+use meshwork_wire::PeerId;
 
 use super::capture::{Captured, TestPacket, capture};
 use super::monitor::PathMonitor;
@@ -26,6 +28,9 @@ const MAX_RETRIES: u32 = 3;
 /// Leaks in a row before a report, because a path may change during one test.
 const MIN_LEAKS: u32 = 2;
 
+/// A relayed path counts as used if it has sent more than this since the previous test, whose own packets are smaller.
+const MIN_RELAYED_BYTES: u64 = 1024;
+
 pub(crate) struct Outcome {
     at: Instant,
     peer: String,
@@ -40,11 +45,21 @@ pub(crate) struct SelfTest {
     latest: Option<Outcome>,
     leaks: u32,
     inconclusive: u32,
+    /// The bytes that each relayed path had sent at the previous test.
+    relayed: BTreeMap<PeerId, u64>,
 }
 
 impl SelfTest {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next: now + RETRY_INTERVAL, started: 0, is_running: false, latest: None, leaks: 0, inconclusive: 0 }
+        Self {
+            next: now + RETRY_INTERVAL,
+            started: 0,
+            is_running: false,
+            latest: None,
+            leaks: 0,
+            inconclusive: 0,
+            relayed: BTreeMap::new(),
+        }
     }
 
     /// Returns a test if one is due. It blocks, and its outcome goes to [`Self::finished`].
@@ -60,7 +75,7 @@ impl SelfTest {
             return None;
         }
         self.next = now + RETRY_INTERVAL;
-        let (path, range) = (paths.up().nth(self.started.checked_rem(paths.up().count())?)?, config.range4);
+        let (path, range) = (self.next_path(paths.up().collect())?, config.range4);
         let to = prefixes_of(config, view, path.peer).into_iter().find_map(|prefix| match prefix {
             // The first and last address of the range belong to the datapath probe and stay on this node.
             IpNet::V4(prefix) => Ipv4AddrRange::new(prefix.network(), prefix.broadcast())
@@ -85,6 +100,17 @@ impl SelfTest {
             let seen = capture(test, marks).map_err(|error| error.to_string());
             Outcome { at: Instant::now(), peer, seen, is_vxlan }
         })
+    }
+
+    /// Takes the paths in turn. Unused relayed ones are left out if there are others, because a test would make both ends
+    /// probe and punch holes, at a cost of over 20 KB.
+    fn next_path<'a>(&mut self, all: Vec<&'a Path>) -> Option<&'a Path> {
+        let relayed = all.iter().filter(|path| path.kind == PathKind::Relay).map(|path| (path.peer, path.sent_bytes));
+        let before = std::mem::replace(&mut self.relayed, relayed.collect());
+        let sent = |path: &Path| path.sent_bytes.saturating_sub(before.get(&path.peer).copied().unwrap_or(0));
+        let cheap = all.iter().copied().filter(|path| path.kind != PathKind::Relay || sent(path) > MIN_RELAYED_BYTES);
+        let paths = Some(cheap.collect::<Vec<_>>()).filter(|cheap| !cheap.is_empty()).unwrap_or(all);
+        paths.get(self.started.checked_rem(paths.len())?).copied()
     }
 
     pub(crate) fn finished(&mut self, outcome: Outcome) {

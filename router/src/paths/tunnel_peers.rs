@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use meshwork_api::model::Path;
 use meshwork_gossip::MemberState;
 use meshwork_gossip::limits::FULL_MESH;
 use meshwork_tunnel::{TunnelPeer, is_stream_address, stream_address};
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
+use super::on_demand::OnDemand;
 use crate::floating::Holders;
 use crate::ipam::allocator::View;
 use crate::ipam::owners::{Owners, prefixes_of};
@@ -31,6 +33,7 @@ pub(crate) struct TunnelPeers {
     /// The monitored advertisers, each with the subnets that are routed to it.
     advertisers: BTreeMap<PeerId, Vec<IpNet>>,
     floating: Holders,
+    on_demand: OnDemand,
     nodes: usize,
     growing_until: Option<Instant>,
 }
@@ -62,6 +65,13 @@ impl TunnelPeers {
             self.changed.extend(self.owners.owner(address).into_iter().chain([holder]));
         }
         self.floating = floating;
+    }
+
+    /// Takes a sample of all paths. Returns whether that changes which sessions are kept open.
+    pub(crate) fn paths_sampled(&mut self, now: Instant, paths: &[Path]) -> bool {
+        let changed = self.on_demand.update(now, if self.nodes <= MAX_EAGER_NODES { paths } else { &[] });
+        self.changed.extend(&changed);
+        !changed.is_empty()
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -96,8 +106,9 @@ impl TunnelPeers {
         }
         let (mut changed, mut removed) = (Vec::new(), Vec::new());
         for id in std::mem::take(&mut self.changed) {
-            let eager =
-                is_small && (self.growing_until.is_none() || self.peers.get(&id).is_some_and(|peer| peer.eager));
+            let eager = is_small
+                && !self.on_demand.contains(id)
+                && (self.growing_until.is_none() || self.peers.get(&id).is_some_and(|peer| peer.eager));
             let peer = tunnel_peer(mesh, view, links, id).map(|mut peer| {
                 let host = self.hosts.get(&id).into_iter().flat_map(|host| &host.addresses);
                 // After a takeover, the first IPv4 prefix replaces the inherited ones, so it must wait for the peer's blocks.

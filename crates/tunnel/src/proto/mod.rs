@@ -23,6 +23,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -198,13 +199,15 @@ impl Machine {
         self.active_peers().map(|state| state.status(self.epoch, now)).collect()
     }
 
-    /// The peers with a session or a handshake, in ID order. In a large mesh most have neither.
-    /// Peers without a session for which no handshake is running, and the last one did not fail.
+    /// Peers without a path for which no handshake is running, and the last one did not fail.
     pub(crate) fn idle_peers(&self) -> impl Iterator<Item = PeerId> {
-        let is_idle = |state: &&PeerState| state.current.is_none() && state.attempt.is_none() && state.failures == 0;
+        let is_idle = |state: &&PeerState| {
+            (state.current.is_none() || state.is_suspended()) && state.attempt.is_none() && state.failures == 0
+        };
         self.peers.values().filter(is_idle).map(|state| state.peer.id)
     }
 
+    /// The peers with a session or a handshake, in ID order. In a large mesh most have neither.
     fn active_peers(&self) -> impl Iterator<Item = &PeerState> {
         let ids = self.sessions.values().map(|session| session.peer.id).chain(self.attempts.values().copied());
         ids.collect::<BTreeSet<_>>().into_iter().filter_map(|id| self.peers.get(&id))
@@ -251,6 +254,7 @@ impl Machine {
 
     /// Requests a session with `id`.
     pub(crate) fn want(&mut self, id: PeerId, now: Instant) {
+        let milliseconds = self.milliseconds(now);
         let Some(state) = self.peers.get_mut(&id) else { return };
         if state.current.is_none() {
             state.wanted_since.get_or_insert(now);
@@ -258,7 +262,8 @@ impl Machine {
             self.attempt(id, now);
             self.reschedule(id);
         } else if state.endpoint.is_none() {
-            // Relay circuits do not survive a takeover and must be reopened.
+            // Relay circuits must be reopened after a takeover or a pause. The waiting packets count as traffic.
+            state.shared.sent.fetch_max(milliseconds, Relaxed);
             state.monitor_briefly(now);
             self.service_peer(id, now);
         }

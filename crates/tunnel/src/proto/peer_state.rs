@@ -168,6 +168,8 @@ pub(super) struct PeerState {
     has_traffic: bool,
     /// The peer counts as active until then, even without traffic.
     pub(super) monitored_until: Option<Instant>,
+    /// When to suspend the active path, if it is relayed and idle.
+    pub(super) suspend_at: Option<Instant>,
     /// When it was last probed as a prospective relay hop.
     pub(super) tried_at: Option<Instant>,
     /// The path MTU last published to the workers.
@@ -214,6 +216,7 @@ impl PeerState {
             sized_at: 0,
             has_traffic: false,
             monitored_until: None,
+            suspend_at: None,
             tried_at: None,
             published_mtu: 0,
             failures: 0,
@@ -236,7 +239,7 @@ impl PeerState {
         let attempt = self.attempt.iter().map(|attempt| attempt.retry_at);
         let candidates =
             [self.candidates.deadline(), self.mtu_deadline(), self.relaying.deadline(), self.ports.deadline()];
-        let asked = [self.liveness.at(), self.exchange.deadline(), self.inherited_until]
+        let asked = [self.liveness.at(), self.exchange.deadline(), self.inherited_until, self.suspend_at]
             .into_iter()
             .chain(candidates)
             .flatten();
@@ -512,6 +515,7 @@ impl PeerState {
         let traffic = &self.shared.traffic;
         let heard = Some(self.shared.heard.load(Relaxed)).filter(|milliseconds| *milliseconds > 0);
         let state = match (&self.current, &self.attempt) {
+            (_, None) if self.is_suspended() => PathState::Idle,
             (Some(_), _) if !self.liveness.is_dead() => PathState::Established,
             (None, None) => PathState::Idle,
             _ => PathState::Handshaking,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use meshwork_api::model::{Ipam, Paths, PeerState, Peers, Status};
+use meshwork_api::model::{Ipam, PathsReport, PeerState, Peers, Status};
 
 use crate::error::{Error, Result};
 use crate::host::Host;
@@ -16,7 +16,11 @@ use crate::wait::{Progress, eventually};
 /// Up to this mesh size, daemons open sessions before there is traffic.
 const EAGER_MEMBERS: usize = 32;
 
-/// Waits until every daemon is ready and sees all others as alive. In a small mesh, all paths must be up too.
+/// The reason of a path that never had a session.
+const UNUSED: &str = "no traffic yet";
+
+/// Waits until every daemon is ready and sees all others as alive. In a small mesh, all paths must be up too, or
+/// idle after they have worked.
 pub(crate) fn wait(hosts: &[Host], deadline: Duration) -> Result<()> {
     let what = format!("a mesh of {} hosts", hosts.len());
     let waited = eventually(deadline, &what, || {
@@ -76,8 +80,8 @@ fn poll(host: &Host, others: usize) -> Result<Option<String>> {
     if others >= EAGER_MEMBERS {
         return Ok(None);
     }
-    let paths: Paths = host.get("/v1/paths")?;
-    let up = paths.paths.iter().filter(|path| path.up).count();
+    let PathsReport { paths, idle, .. } = host.get("/v1/paths")?;
+    let up = paths.paths.iter().filter(|path| path.up || idle.contains(&path.peer) && path.reason != UNUSED).count();
     if up < others {
         let down =
             paths.paths.iter().filter(|path| !path.up).map(|path| format!("{} ({})", path.nickname, path.reason));

@@ -19,6 +19,7 @@ mod credentials;
 mod events;
 mod fabric;
 mod faults;
+mod hub;
 mod join_work;
 mod links;
 mod nat;

@@ -40,7 +40,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 /// Lifetime of a reported reflexive address: over two keepalive intervals.
 const REFLEXIVE_LIFETIME: Duration = Duration::from_secs(45);
 /// How long unneeded circuits stay open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether all later hops support fan-out. It is announced on every refresh, because a hop may be downgraded.
 #[derive(Debug, Clone, Copy, Default)]
@@ -131,10 +131,11 @@ impl PeerState {
             _ => {
                 let in_use = self.in_use(now);
                 // A peer monitored only as a relay hop gets no relays, or searches would cascade.
-                if in_use.is_idle && in_use.endpoint.is_none_or(|endpoint| endpoint.label.is_none()) {
+                if in_use.is_idle && in_use.endpoint.map_or(!self.peer.eager, |endpoint| endpoint.label.is_none()) {
                     return false;
                 }
-                let is_short = in_use.silence.is_some_and(|(_, waited)| waited < in_use.repeat * RETRIES_BEFORE_RELAY);
+                let silence = in_use.silence.filter(|_| in_use.endpoint.is_some());
+                let is_short = silence.is_some_and(|(_, waited)| waited < in_use.repeat * RETRIES_BEFORE_RELAY);
                 !is_short
                     && !matches!(self.need(in_use), ProbeReason::Nothing | ProbeReason::Compare | ProbeReason::Udp)
             }
@@ -154,6 +155,7 @@ impl Machine {
 
     /// Opens, refreshes and closes a peer's circuits as needed.
     pub(crate) fn maintain_relays(&mut self, id: PeerId, now: Instant) {
+        self.suspend_if_idle(id, now);
         let Some(state) = self.peers.get_mut(&id) else { return };
         let needed = state.needs_relays(now);
         let relaying = &mut state.relaying;
@@ -161,7 +163,7 @@ impl Machine {
             relaying.needed = Some(now);
         } else if relaying.needed.is_none_or(|needed| now >= needed + IDLE_TIMEOUT) {
             relaying.check_at = relaying.check_at.filter(|at| *at > now);
-            relaying.searches = 0;
+            (relaying.sought, relaying.searches) = (None, 0);
             return self.end_circuits(id);
         }
         relaying.check_at = None;

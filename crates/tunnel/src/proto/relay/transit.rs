@@ -5,7 +5,7 @@
 //! - Each requesting neighbour has a circuit quota and a share of the rate limit.
 //! - A circuit expires a minute after its last refresh.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,9 +24,10 @@ use crate::table::LabelEntry;
 
 /// Circuit lifetime without a refresh.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// Maximum transit and terminating circuits, per neighbour and in total.
-const MAX_CIRCUITS_PER_PEER: usize = 256;
-const MAX_CIRCUITS: usize = 2048;
+/// Maximum transit and terminating circuits per neighbour: two for each node of a mesh of 1,000.
+const MAX_CIRCUITS_PER_PEER: usize = 2048;
+/// The same in total. It lets 180 sites all talk to each other through one relay, in about 30 MB.
+const MAX_CIRCUITS: usize = 32_768;
 /// Interval between expiry sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between a peer's hole punching requests, each of which triggers probes.
@@ -79,6 +80,8 @@ pub(crate) struct Transit {
     /// Maps outgoing labels to incoming labels.
     backward: BTreeMap<Label, Label>,
     ends: BTreeMap<Label, TerminatedCircuit>,
+    /// The number of transit circuits of each neighbour that has any.
+    requesters: BTreeMap<PeerId, usize>,
     policers: BTreeMap<PeerId, Arc<Policer>>,
     /// Bytes relayed for neighbours that no longer have a circuit.
     ended: u64,
@@ -111,17 +114,17 @@ impl Transit {
 
     /// Whether the quotas allow this neighbour another circuit.
     fn has_capacity(&self, requester: PeerId) -> bool {
-        let circuits = self.circuits.values().filter(|circuit| circuit.requester == requester).count();
+        let circuits = self.requesters.get(&requester).copied().unwrap_or(0);
         let ends = self.ends.values().filter(|end| end.requester == requester).count();
         circuits + ends < MAX_CIRCUITS_PER_PEER && self.circuits.len() + self.ends.len() < MAX_CIRCUITS
     }
 
     /// Splits the rate limit evenly between the requesting neighbours.
     fn split_rate_limit(&mut self, limit: u64) {
-        let requesters: BTreeSet<PeerId> = self.circuits.values().map(|circuit| circuit.requester).collect();
+        self.requesters.retain(|_, circuits| *circuits > 0);
         let ended = self
             .policers
-            .extract_if(.., |requester, _| !requesters.contains(requester))
+            .extract_if(.., |requester, _| !self.requesters.contains_key(requester))
             .map(|(_, policer)| policer.carried());
         self.ended += ended.sum::<u64>();
         let part = limit / self.policers.len().max(1) as u64;
@@ -357,6 +360,7 @@ impl Machine {
         let circuit =
             TransitCircuit { requester, back, next, onward, request: request.clone(), fanout, until: now + LIFETIME };
         let former = self.transit.circuits.insert(label, circuit);
+        *self.transit.requesters.entry(requester).or_default() += usize::from(former.is_none());
         self.transit.backward.insert(onward_label, label);
         self.transit.sweep_at.get_or_insert(now + SWEEP_INTERVAL);
         self.transit.policers.entry(requester).or_insert_with(|| Arc::new(Policer::new(limit)));
@@ -387,7 +391,9 @@ impl Machine {
     }
 
     fn remove_transit(&mut self, label: Label) {
-        if let Some(onward) = self.transit.circuits.remove(&label).and_then(|circuit| circuit.onward.label) {
+        let Some(circuit) = self.transit.circuits.remove(&label) else { return };
+        self.transit.requesters.entry(circuit.requester).and_modify(|circuits| *circuits -= 1);
+        if let Some(onward) = circuit.onward.label {
             self.transit.backward.remove(&onward);
             self.update_label(onward);
         }

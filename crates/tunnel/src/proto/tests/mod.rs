@@ -1,6 +1,7 @@
 //! State machine tests on simulated networks with a virtual clock.
 
 mod flood;
+mod hub;
 mod key_exchange;
 mod mesh;
 mod paths;
