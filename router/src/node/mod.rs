@@ -255,7 +255,7 @@ impl Node {
             pools: Pools::new(now, &mut mesh.writer(), restored.pools.as_deref(), allocator.local_pools()),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
             node_addresses: NodeAddresses::new(&config, exempt_ports),
-            endpoints: Endpoints::new(now, config.advertise.clone()),
+            endpoints: Endpoints::new(now, &config),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
             native: NativeRouting::start(now, &mesh, settings.native.native_routing, &mut netlink),
@@ -381,7 +381,7 @@ impl Node {
         if std::mem::take(&mut self.dirty.record) {
             self.mesh.publish_record(now, &self.own_record());
             self.node_addresses.publish(now, &mut self.mesh.writer(), self.host.addresses());
-            self.fallback.publish(now, &mut self.mesh.writer(), &self.endpoints.advertised(self.host.endpoints()));
+            self.fallback.publish(now, &mut self.mesh.writer(), self.host.addresses());
         }
         if self.allocator_batch.take_due(now) {
             self.update_allocator(now);
@@ -541,13 +541,18 @@ impl Node {
             for mut change in self.io.tunnel.turns() {
                 let Some(endpoint) = self.fallback.real_address(change.endpoint) else { continue };
                 change.endpoint = endpoint;
+                if change.via.is_empty() {
+                    self.peering.direct_path_found(now, change.peer);
+                }
                 self.path_monitor.path_changed(&self.mesh, change);
             }
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());
             self.io.kernel.take_news().into_iter().for_each(|news| datapath::record_news(events, news));
-            self.dirty.overlay |= self.path_monitor.update(&self.mesh, self.paths().paths, self.host.mtu());
+            let paths = self.paths().paths;
+            self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
+            self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, reasons) = (self.is_ready(&kernel, &ipam), self.reasons(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &reasons);

@@ -78,7 +78,7 @@ impl Peering {
             run,
             links: Links::default(),
             pending: PendingLinks::default(),
-            neighbours: Neighbours::new(now, mesh.me()),
+            neighbours: Neighbours::new(now, mesh),
             neighbours_file: runtime_files::beside(&mesh.config().socket, "links"),
             dropped_frames: 0,
             outputs: VecDeque::new(),
@@ -104,7 +104,8 @@ impl Peering {
         }
         if mesh.config().discovery {
             if previous.is_empty() {
-                previous = runtime_files::read(&self.neighbours_file, MAX_SAVED_BYTES).unwrap_or_default();
+                previous = runtime_files::read(&self.neighbours_file, MAX_SAVED_BYTES)
+                    .unwrap_or_else(|| self.neighbours.worked.most_recent());
             }
             dialer.refer(now, previous.into_iter().map(|(peer, address)| (peer, vec![address])).collect());
         }
@@ -125,6 +126,7 @@ impl Peering {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
+        self.neighbours.worked.save(now);
         self.control.set_overloaded(mesh.gossip().lag() >= SHED_LAG);
         for link in self.pending.take_unanswered(now, mesh.gossip()) {
             self.close(now, mesh, link.peer, "replaced by a new process with the same identity", Close::Code(0));
@@ -132,7 +134,7 @@ impl Peering {
         }
         let unidentified = self.links.iter().filter(|(peer, link)| {
             let has_cluster_secret = mesh.trust().secrets().limit(link.sender.key_id).is_some();
-            has_cluster_secret && now > link.since + IDENTIFY_TIMEOUT && mesh.record(*peer).is_none()
+            has_cluster_secret && now > link.since + link.sender.allow(IDENTIFY_TIMEOUT) && mesh.record(*peer).is_none()
         });
         for peer in unidentified.map(|(peer, _)| peer).collect::<Vec<_>>() {
             self.close(now, mesh, peer, "the peer did not identify its cluster", Close::Code(0));
@@ -241,6 +243,11 @@ impl Peering {
         self.neighbours.schedule_review(now, &self.links);
     }
 
+    /// The tunnel has found a direct path to a peer, so a control link may work too.
+    pub(crate) fn direct_path_found(&mut self, now: Instant, peer: PeerId) {
+        self.neighbours.retry(now, &self.links, peer);
+    }
+
     /// Reviews the neighbour selection if that is due, and closes a surplus link.
     pub(crate) fn review(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         if let Some(peer) = self.neighbours.review(now, mesh, &self.links) {
@@ -320,8 +327,10 @@ impl Peering {
         }
         tracing::info!(peer = mesh.label(peer), %address, direction = ?link.direction, "control link established");
         self.neighbours.dialer.linked(now, link.target.as_ref(), peer);
+        self.neighbours.worked.linked(peer, link.address, link.target.is_some());
         mesh.gossip_mut().link_up(now, peer, link.key);
         mesh.gossip_mut().link_rtt(now, peer, link.min_rtt());
+        mesh.gossip_mut().set_link_delay(peer, link.rtt());
         link.begin();
         self.links.insert(now, link, self.neighbours.peer_connected(peer));
         // Not rewritten when a link closes, so that an isolated node still has peers to dial after a restart.
@@ -500,6 +509,11 @@ impl Peering {
             ("queue_full", self.dropped_frames),
             ("sent_elsewhere", self.neighbours.redirects()),
         ]
+    }
+
+    /// Why this node refuses nodes that depend on it.
+    pub(crate) fn capacity_fault(&self, now: Instant) -> Option<String> {
+        self.neighbours.capacity_fault(now, &self.links)
     }
 
     /// Why a node with targets has no link.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_gossip::Event;
-use meshwork_gossip::limits::{EAGER_MESH_SIZE, MIN_LINKS};
+use meshwork_gossip::limits::{EAGER_MESH_SIZE, MAX_HUB_LINKS, MIN_LINKS};
 use meshwork_gossip::neighbours::{ConnectionRequest, LinkInfo, LinkManager, LocalLink, LocalLinks};
 use meshwork_wire::PeerId;
 
@@ -14,6 +14,7 @@ use super::control::dialer::{Dialer, Due, TargetKey};
 use super::control::{Answer, Direction, LinkError, LinkRequest, MAX_REDIRECT_ENDPOINTS, Redirect};
 use super::links::Links;
 use super::rediscovery::Rediscovery;
+use super::worked::WorkedAddresses;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
@@ -32,6 +33,7 @@ pub(super) struct Neighbours {
     pub(super) dialer: Dialer,
     choice: LinkManager,
     rediscovery: Rediscovery,
+    pub(super) worked: WorkedAddresses,
     /// Never dialled, even if a peer advertises the same address.
     own_endpoints: Vec<SocketAddr>,
     redirects: u64,
@@ -43,11 +45,12 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    pub(super) fn new(now: Instant, me: PeerId) -> Self {
+    pub(super) fn new(now: Instant, mesh: &Mesh) -> Self {
         Self {
             dialer: Dialer::default(),
-            choice: LinkManager::new(me, now),
+            choice: LinkManager::new(mesh.me(), now),
             rediscovery: Rediscovery::new(now),
+            worked: WorkedAddresses::load(mesh),
             own_endpoints: Vec::new(),
             redirects: 0,
             early_retries: BTreeMap::new(),
@@ -75,6 +78,28 @@ impl Neighbours {
         if let Some((peer, delay)) = revived {
             self.dialer.revive(now + delay, peer);
         }
+    }
+
+    /// Dials a peer that never answered again, if it is selected.
+    pub(super) fn retry(&mut self, now: Instant, links: &Links, peer: PeerId) {
+        self.choice.retry(now, &mut random::number, peer, links.len());
+    }
+
+    /// Why nodes that can reach no other member are being refused.
+    pub(super) fn capacity_fault(&self, now: Instant, links: &Links) -> Option<String> {
+        let cause = match links.len() < MAX_HUB_LINKS {
+            true => {
+                "its gossip state has no room to publish more; move pods, DNS records or services to other nodes, or"
+            }
+            false => "that is the limit;",
+        };
+        self.choice.is_refusing(now).then(|| {
+            format!(
+                "refusing nodes that can reach no other member: this node has {} control links and {cause} \
+                 give those nodes another reachable member with `meshctl connect`",
+                links.len()
+            )
+        })
     }
 
     /// Returns whether the peer was accepted above the connection limit.
@@ -114,17 +139,19 @@ impl Neighbours {
         if !mesh.config().discovery {
             return None;
         }
+        self.dialer.set_confined(self.choice.is_confined());
         let surplus = self.choice.give_up(now, &mut random::number, &own, |peer| gossip.can_spare(peer))?;
         self.dialer.given_up(now, surplus, jitter());
         Some(surplus)
     }
 
-    /// Gives the dialer the advertised endpoints of the selected peers.
+    /// Gives the dialer the endpoints of the selected peers.
     pub(super) fn discover(&mut self, now: Instant, mesh: &Mesh) {
         if mesh.config().discovery {
-            let endpoints = |peer| Some(self.without_own(&mesh.record(peer)?.endpoints));
+            let known = |peer, advertised: &[SocketAddr]| self.without_own(&self.worked.with(peer, advertised));
+            let endpoints = |peer| Some(known(peer, &mesh.record(peer)?.endpoints));
             let wanted = self.choice.chosen().filter_map(|(peer, at)| Some((peer, (at.max(now), endpoints(peer)?))));
-            let stored = self.rediscovery.targets(mesh).map(|(peer, stored)| (peer, (now, self.without_own(stored))));
+            let stored = self.rediscovery.targets(mesh).map(|(peer, stored)| (peer, (now, known(peer, stored))));
             let wanted = wanted.chain(stored).collect();
             self.dialer.discover(&wanted);
         }
@@ -148,7 +175,7 @@ impl Neighbours {
             let is_reachable = self.dialer.leads_to(&key).is_some_and(|peer| mesh.gossip().reaches(peer));
             let caller =
                 ConnectionRequest { named: key.member().is_none() && !is_reachable, alone: links.is_empty(), insists };
-            (key, caller)
+            (key, self.choice.request(caller))
         };
         due.into_iter().map(with_priority).collect()
     }
@@ -208,6 +235,7 @@ impl Neighbours {
             named: link.sender.caller.named,
             alone: link.over_limit,
         });
+        self.choice.set_capacity(mesh.gossip().link_capacity());
         let answer = if self.choice.knock(now, peer, caller, is_wanted, &held.collect::<Vec<_>>()) {
             Answer::Welcome
         } else {

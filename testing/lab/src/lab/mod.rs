@@ -199,7 +199,7 @@ impl Lab {
         let owners = || first.get::<Ipam>("/v1/ipam").map(|ipam| ipam.peers);
         eventually(FORM_TIMEOUT, "a stable address ring", || {
             let before = owners()?;
-            std::thread::sleep(SPREAD_PAUSE);
+            thread::sleep(SPREAD_PAUSE);
             let is_stable = owners()? == before;
             Ok(if is_stable { Progress::Done(()) } else { Progress::Missing("blocks move".to_owned()) })
         })?;

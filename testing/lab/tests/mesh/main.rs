@@ -11,6 +11,7 @@ mod proxy;
 mod support;
 
 mod bounded_links;
+mod clouds;
 mod clusters;
 mod command_line;
 mod connectivity;
@@ -19,6 +20,7 @@ mod credentials;
 mod events;
 mod fabric;
 mod faults;
+mod hub;
 mod join_work;
 mod links;
 mod nat;
