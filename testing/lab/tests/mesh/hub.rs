@@ -4,11 +4,12 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use meshwork_api::dns::DnsRecordChange;
 use meshwork_api::model::{ConnectionState, Connections, PathKind, Paths, Status};
 use meshwork_lab::topology::HOST_LINK;
 use meshwork_lab::{Host, Lab, Nat, Ping, Pod, Progress, eventually, figure, took};
 
-use crate::support::{wait_for_ping, wait_until, wait_until_healthy};
+use crate::support::{wait_for_ping, wait_until_healthy};
 
 /// Bytes per second on an idle site's uplink, in both directions together.
 const IDLE_BUDGET: f64 = 1000.0;
@@ -30,11 +31,26 @@ fn lab(name: &str, sites: u16) -> Lab {
     lab
 }
 
+/// A real hub has its own processors. With the same share of this machine as each site, its handshakes would time out.
+fn start_hub(hub: &Host) {
+    hub.start().unwrap();
+    hub.exec(["renice", "-n", "-15", "-g", &hub.daemon_id().unwrap().to_string()]).unwrap();
+    wait_until_healthy(hub);
+}
+
 fn start(lab: &Lab) {
     let began = Instant::now();
-    lab.hosts().iter().for_each(|host| host.start().unwrap());
+    start_hub(lab.host(1));
+    lab.hosts()[1..].iter().for_each(|host| host.start().unwrap());
     lab.wait_until_ready(TIMEOUT).unwrap();
     took(&format!("{} sites joined one hub", lab.hosts().len() - 1), began.elapsed());
+}
+
+/// Like `wait_until`, with time for dozens of daemons to start.
+#[track_caller]
+fn wait_long(what: &str, condition: impl Fn() -> bool) {
+    let poll = || Ok(if condition() { Progress::Done(()) } else { Progress::Missing(String::new()) });
+    eventually(TIMEOUT, what, poll).unwrap();
 }
 
 fn links(host: &Host) -> usize {
@@ -85,20 +101,25 @@ fn pods_reach_each_other(sites: &[Host]) -> Vec<Pod> {
 fn a_hub_admits_sites_above_its_link_limit_and_reports_when_it_cannot() {
     let lab = lab("hubadmits", ORDINARY_LINKS + 1);
     let (hub, (last, others)) = (lab.host(1), lab.hosts().split_last().unwrap());
-    others.iter().for_each(|host| host.start().unwrap());
-    wait_until("the ordinary links", || links(hub) == usize::from(ORDINARY_LINKS));
+    start_hub(hub);
 
-    // A link must be published, so a hub whose gossip state is full has no room for another.
-    let (text, mut names) = ("x".repeat(250), Vec::new());
-    while hub.meshctl(&["dns", "add", &format!("n{}", names.len()), &text, "--type", "TXT"]).is_ok() {
-        names.push(format!("n{}", names.len()));
-    }
+    // A link must be published, so a hub whose gossip state is almost full has no room above the ordinary ones.
+    let change = |action: &str, number: usize| {
+        let (kind, data) = (Some("TXT".to_owned()), Some("x".repeat(250)));
+        let record = DnsRecordChange { name: format!("n{number}"), kind, data, ttl_s: None };
+        hub.api().post::<_, DnsRecordChange>(&format!("/v1/dns/{action}"), &record)
+    };
+    let records = (0..1000).take_while(|number| change("add", *number).is_ok()).count();
+    assert!((100..1000).contains(&records), "{records}");
+    (0..20).for_each(|number| drop(change("remove", number).unwrap()));
+    others[1..].iter().for_each(|host| host.start().unwrap());
+    wait_long("the ordinary links", || links(hub) == usize::from(ORDINARY_LINKS));
     last.start().unwrap();
     let reasons = || hub.get::<Status>("/v1/status").unwrap().reasons;
-    wait_until("the hub's report", || reasons().iter().any(|reason| reason.starts_with("refusing nodes")));
+    wait_long("the hub's report", || reasons().iter().any(|reason| reason.starts_with("refusing nodes")));
     assert_eq!(links(last), 0);
 
-    names.iter().take(names.len() / 3).for_each(|name| drop(hub.meshctl(&["dns", "remove", name]).unwrap()));
+    (20..records / 2).for_each(|number| drop(change("remove", number).unwrap()));
     lab.wait_until_ready(TIMEOUT).unwrap();
     assert_eq!(links(hub), usize::from(ORDINARY_LINKS) + 1);
     wait_until_healthy(hub);
