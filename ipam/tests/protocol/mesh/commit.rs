@@ -125,6 +125,9 @@ impl World {
                     self.taint(peer);
                 }
             }
+            if let Change::PutDeed(local) = change {
+                self.note_write(node, local);
+            }
             if let Change::PutPart { prefix, held } = change {
                 if held.holding == BlockState::Owned {
                     self.nodes[node].former.insert(*prefix);

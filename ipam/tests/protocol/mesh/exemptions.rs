@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use meshwork_ipam::Snapshot;
+use meshwork_ipam::{LocalRecord, Snapshot};
 use meshwork_wire::record::RingBlock;
 
 use super::{Node, World};
@@ -25,16 +25,25 @@ impl World {
             .extend(current.filter(|(prefix, held)| backup.parts.get(prefix) != Some(held)).map(|(prefix, _)| *prefix));
     }
 
-    /// Whether an address may be left without an owner: a rollback erased its last move and the witnesses could not
-    /// restore that, or it was taken by force by a node that was then removed itself.
+    /// Notes the open transfers of a write that is committed although no other node has stored it.
+    pub fn note_write(&mut self, node: usize, LocalRecord { deed, recorded, .. }: &LocalRecord) {
+        let id = self.id(node);
+        let stores = |other: &Node| other.disk.wards.get(&id).is_some_and(|ward| ward.deed.as_ref() == Some(deed));
+        if *recorded && !self.settings.is_strict() && !self.nodes.iter().any(stores) {
+            let moved =
+                deed.taken.iter().map(|receipt| receipt.prefix).chain(deed.given.iter().map(|open| open.prefix));
+            self.unwitnessed.extend(moved.map(|prefix| (node, prefix)));
+        }
+    }
+
+    /// Whether an address may be left without an owner, because the only record of its last move is gone.
     pub fn may_lack_space(&self, address: Ipv4Addr) -> bool {
+        let is_gone = |node: &Node| node.is_destroyed || node.may_be_removed;
         let may_lack_witnesses = !self.settings.is_strict() || self.nodes.iter().any(|node| node.is_destroyed);
-        let is_forced = |node: &Node| {
-            (node.is_destroyed || node.may_be_removed)
-                && node.forced.iter().any(|peer| once_owned(&self.nodes[*peer], address))
-        };
+        let was_forced = |node: &Node| node.forced.iter().any(|peer| once_owned(&self.nodes[*peer], address));
         (may_lack_witnesses && self.forgotten.iter().any(|block| block.contains(&address)))
-            || self.nodes.iter().any(is_forced)
+            || self.unwitnessed.iter().any(|(node, block)| block.contains(&address) && is_gone(&self.nodes[*node]))
+            || self.nodes.iter().any(|node| is_gone(node) && was_forced(node))
     }
 
     /// Allows duplicates in a reclaimed block: within the peer's former blocks after a forced removal, and otherwise

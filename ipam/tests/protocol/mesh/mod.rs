@@ -108,6 +108,8 @@ pub struct World {
     pub tainted: BTreeSet<Ipv4Net>,
     /// Prefixes whose latest owner a rollback has erased.
     forgotten: BTreeSet<Ipv4Net>,
+    /// Blocks that moved to or from a node in a write that no witness stored.
+    unwitnessed: BTreeSet<(usize, Ipv4Net)>,
     /// Every transfer so far: donor, recipient and block.
     transfers: BTreeSet<(usize, usize, Ipv4Net)>,
     pub stats: Stats,
@@ -151,6 +153,7 @@ impl World {
             separate_rings: false,
             tainted: BTreeSet::new(),
             forgotten: BTreeSet::new(),
+            unwitnessed: BTreeSet::new(),
             transfers: BTreeSet::new(),
             stats: Stats::default(),
             range,
