@@ -1,9 +1,9 @@
 //! `meshctl token`: creates, lists and revokes join tokens.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use meshwork_api::client::Client;
-use meshwork_api::credentials::{CreatedToken, TokenRequest, TokenRevocation, Tokens};
+use meshwork_api::credentials::{NewToken, TokenList, TokenOptions, TokenRequest, TokenRevocation};
 use meshwork_api::model::Done;
 use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
 
@@ -30,6 +30,9 @@ pub(crate) enum TokenCommand {
         /// Cluster that joiners belong to; if it has its own secret, they get only that
         #[arg(long, value_name = "NAME")]
         cluster: Option<String>,
+        /// Make the hosts that join ephemeral: they leave on shutdown, and are removed automatically after a silence
+        #[arg(long)]
+        ephemeral: bool,
         /// Address at which joiners reach the mesh, as HOST or HOST:PORT; repeatable [default: live peers and TCP listeners]
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         address: Vec<String>,
@@ -52,19 +55,23 @@ fn lifetime(text: &str) -> Result<u32, String> {
 
 pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> anyhow::Result<()> {
     match command {
-        TokenCommand::Create { ttl, uses, cluster, address } => {
+        TokenCommand::Create { ttl, uses, cluster, ephemeral, address } => {
             let addresses =
                 addresses::choose(client, &client.get("/v1/status")?, address).context("cannot create the token")?;
             let request = TokenRequest { ttl_s: *ttl, uses: *uses, cluster: cluster.clone(), addresses };
-            let created: CreatedToken = client.post("/v1/tokens", &request)?;
-            match cluster.as_ref().filter(|_| created.info.restricted) {
+            let created: NewToken = client.post("/v1/tokens", &TokenOptions::new(request, *ephemeral))?;
+            if *ephemeral && !created.report.ephemeral {
+                client.post::<_, Done>("/v1/tokens/revoke", &TokenRevocation { id: created.report.info.id })?;
+                bail!("cannot create the token: this node's meshd does not support --ephemeral; upgrade it");
+            }
+            match cluster.as_ref().filter(|_| created.report.info.restricted) {
                 Some(name) => eprintln!("meshctl: the token grants only the secret of cluster {name}"),
                 None => eprintln!("meshctl: the token grants this node's mesh secret and all of its cluster secrets"),
             }
             eprintln!("meshctl: the token expires in {}", age(f64::from(*ttl)));
             print(global.output, &created, |created, _| format!("{}\n", created.token))
         }
-        TokenCommand::List => print(global.output, &client.get::<Tokens>("/v1/tokens")?, table::tokens),
+        TokenCommand::List => print(global.output, &client.get::<TokenList>("/v1/tokens")?, table::tokens),
         TokenCommand::Revoke { id } => {
             let done: Done = client.post("/v1/tokens/revoke", &TokenRevocation { id: id.clone() })?;
             print(global.output, &done, |_, _| String::new())

@@ -68,6 +68,85 @@ pub struct TokenInfo {
     pub restricted: bool,
 }
 
+/// `POST /v1/tokens`
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "TokenRequest"))]
+#[non_exhaustive]
+pub struct TokenOptions {
+    /// Its limits and addresses.
+    #[serde(flatten)]
+    pub request: TokenRequest,
+    /// Whether hosts that join with it are ephemeral. Older daemons ignore this, so check the response.
+    #[serde(default)]
+    pub ephemeral: bool,
+}
+
+impl TokenOptions {
+    /// Adds the options that [`TokenRequest`] lacks.
+    #[must_use]
+    pub const fn new(request: TokenRequest, ephemeral: bool) -> Self {
+        Self { request, ephemeral }
+    }
+}
+
+/// A new token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "CreatedToken"))]
+#[non_exhaustive]
+pub struct NewToken {
+    /// The token. It cannot be shown again.
+    pub token: String,
+    /// Its public state.
+    #[serde(flatten)]
+    pub report: TokenReport,
+}
+
+impl NewToken {
+    /// Pairs a token with its state.
+    #[must_use]
+    pub const fn new(token: String, report: TokenReport) -> Self {
+        Self { token, report }
+    }
+}
+
+/// `GET /v1/tokens`
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Tokens"))]
+#[non_exhaustive]
+pub struct TokenList {
+    /// API version.
+    pub api: u32,
+    /// The unexpired tokens of all nodes that use this node's secret.
+    pub tokens: Vec<TokenReport>,
+}
+
+impl From<Vec<TokenReport>> for TokenList {
+    fn from(tokens: Vec<TokenReport>) -> Self {
+        Self { api: crate::model::API_VERSION, tokens }
+    }
+}
+
+/// The public state of a token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "TokenInfo"))]
+#[non_exhaustive]
+pub struct TokenReport {
+    /// Its issuer, limits and uses.
+    #[serde(flatten)]
+    pub info: TokenInfo,
+    /// Whether hosts that join with it are ephemeral.
+    #[serde(default)]
+    pub ephemeral: bool,
+}
+
+impl TokenReport {
+    /// Adds the state that [`TokenInfo`] lacks.
+    #[must_use]
+    pub const fn new(info: TokenInfo, ephemeral: bool) -> Self {
+        Self { info, ephemeral }
+    }
+}
+
 /// `POST /v1/tokens/revoke`
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -20,19 +20,75 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Reads and validates the JSON form. The error never quotes it.
+    /// Reads and validates the JSON form of a permanent grant. The error never quotes it.
+    ///
+    /// # Errors
+    /// It is too large or malformed, or it is ephemeral.
+    pub fn parse(json: &[u8]) -> Result<Self, &'static str> {
+        Self::parse_any(json)?.permanent()
+    }
+
+    /// Like [`Self::parse`], for a joiner that can be ephemeral.
     ///
     /// # Errors
     /// It is too large or malformed.
-    pub fn parse(json: &[u8]) -> Result<Self, &'static str> {
-        let grant = (json.len() <= MAX_GRANT_BYTES).then(|| serde_json::from_slice::<Self>(json).ok()).flatten();
-        let is_valid = |grant: &Self| {
-            let mut secrets = grant.cluster_secrets.iter().chain([&grant.secret]);
-            grant.cluster_secrets.len() <= MAX_CLUSTER_SECRETS
-                && grant.cluster_secrets.iter().all(|shared| shared.cluster.is_some())
-                && secrets.all(|shared| Secret::parse_hex(&shared.secret).is_ok())
-        };
-        grant.filter(is_valid).ok_or("the mesh sent invalid credentials; install the same version on both sides")
+    pub fn parse_any(json: &[u8]) -> Result<Tenure<Self>, &'static str> {
+        let grant =
+            (json.len() <= MAX_GRANT_BYTES).then(|| serde_json::from_slice::<Tenure<Self>>(json).ok()).flatten();
+        grant
+            .filter(|grant| grant.get().is_valid())
+            .ok_or("the mesh sent invalid credentials; install the same version on both sides")
+    }
+
+    fn is_valid(&self) -> bool {
+        let mut secrets = self.cluster_secrets.iter().chain([&self.secret]);
+        self.cluster_secrets.len() <= MAX_CLUSTER_SECRETS
+            && self.cluster_secrets.iter().all(|shared| shared.cluster.is_some())
+            && secrets.all(|shared| Secret::parse_hex(&shared.secret).is_ok())
+    }
+}
+
+/// A value for a permanent or for an ephemeral node.
+///
+/// In JSON, a permanent value stands for itself and an ephemeral one is nested under the key `ephemeral`. A release without
+/// ephemeral nodes would ignore a further key, but it rejects this form, and so cannot make the node permanent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Tenure<T>(Form<T>);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Form<T> {
+    Ephemeral { ephemeral: T },
+    Permanent(T),
+}
+
+impl<T> Tenure<T> {
+    /// Wraps a value.
+    pub const fn new(value: T, is_ephemeral: bool) -> Self {
+        Self(if is_ephemeral { Form::Ephemeral { ephemeral: value } } else { Form::Permanent(value) })
+    }
+
+    const fn get(&self) -> &T {
+        let (Form::Ephemeral { ephemeral: value } | Form::Permanent(value)) = &self.0;
+        value
+    }
+
+    /// The value, and whether it is for an ephemeral node.
+    pub fn into_parts(self) -> (T, bool) {
+        match self.0 {
+            Form::Ephemeral { ephemeral } => (ephemeral, true),
+            Form::Permanent(value) => (value, false),
+        }
+    }
+
+    pub(crate) fn permanent(self) -> Result<T, &'static str> {
+        match self.0 {
+            Form::Ephemeral { .. } => {
+                Err("the token is for ephemeral hosts, which join with `meshctl join`; create one without --ephemeral")
+            }
+            Form::Permanent(value) => Ok(value),
+        }
     }
 }
 
@@ -81,6 +137,19 @@ impl JoinSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_joiner_that_knows_ephemeral_grants_accepts_one() {
+        let secret = SharedSecret { cluster: None, secret: "1b".repeat(32), replaces: vec![[1; 4]] };
+        let grant = Grant { secret, cluster_secrets: Vec::new(), settings: JoinSettings::default() };
+        for is_ephemeral in [false, true] {
+            let json = serde_json::to_vec(&Tenure::new(&grant, is_ephemeral)).unwrap();
+            assert_eq!(Grant::parse_any(&json).unwrap().into_parts(), (grant.clone(), is_ephemeral));
+            assert_eq!(Grant::parse(&json).is_err(), is_ephemeral);
+            // Earlier releases read it like this.
+            assert_eq!(serde_json::from_slice::<Grant>(&json).is_err(), is_ephemeral);
+        }
+    }
 
     #[test]
     fn a_joiner_with_its_own_range_routes_the_others() {

@@ -1,6 +1,9 @@
 //! The tokens that one node has issued. Only this node counts their uses, so a partition cannot exceed a limit.
 
+use std::collections::BTreeSet;
+
 use meshwork_identity::KeyId;
+use meshwork_wire::frame::{self, FrameError};
 use meshwork_wire::record::{Store, StoreId};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +29,17 @@ impl Store for IssuedTokens {
     const NAME: &'static str = "tokens";
     type Key = TokenId;
     type Value = TokenRecord;
+}
+
+/// The gossip store that marks which [`IssuedTokens`] are for ephemeral nodes.
+#[non_exhaustive]
+pub struct EphemeralTokens;
+
+impl Store for EphemeralTokens {
+    const ID: StoreId = StoreId(43);
+    const NAME: &'static str = "ephemeral-tokens";
+    type Key = TokenId;
+    type Value = ();
 }
 
 /// The public state of a token.
@@ -76,15 +90,45 @@ struct Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     tokens: Vec<Entry>,
+    /// Follows the released encoding, and only if it is not empty; see [`Self::to_saved`].
+    #[serde(skip)]
+    ephemeral: BTreeSet<TokenId>,
 }
 
 impl Ledger {
+    /// Reads the result of [`Self::to_saved`].
+    ///
+    /// # Errors
+    /// It is malformed or longer than `limit`.
+    pub fn from_saved(bytes: &[u8], limit: usize) -> Result<Self, FrameError> {
+        let with_marks = |_| frame::decode(bytes, limit).map(|(tokens, ephemeral)| Self { tokens, ephemeral });
+        frame::decode(bytes, limit).or_else(with_marks)
+    }
+
+    /// The content of the ledger's file. A release without ephemeral tokens can read it only if it has none.
+    #[must_use]
+    pub fn to_saved(&self) -> Vec<u8> {
+        if self.ephemeral.is_empty() { frame::encode(self) } else { frame::encode(&(&self.tokens, &self.ephemeral)) }
+    }
+
+    /// Makes an issued token one for ephemeral nodes.
+    pub fn mark_ephemeral(&mut self, id: TokenId) {
+        self.ephemeral.insert(id);
+    }
+
+    /// The tokens for ephemeral nodes: the entries for [`EphemeralTokens`].
+    #[must_use]
+    pub const fn ephemeral(&self) -> &BTreeSet<TokenId> {
+        &self.ephemeral
+    }
+
     /// Adds a token, and drops those that have expired or belong to another secret.
     ///
     /// # Errors
     /// [`LedgerError::Full`].
     pub fn issue(&mut self, now_s: u64, id: TokenId, record: TokenRecord) -> Result<(), LedgerError> {
         self.tokens.retain(|entry| now_s < entry.record.expires_s && entry.record.key_id == record.key_id);
+        self.ephemeral.retain(|id| self.tokens.iter().any(|entry| entry.id == *id));
         if self.tokens.len() >= MAX_TOKENS {
             return Err(LedgerError::Full);
         }
@@ -122,6 +166,7 @@ impl Ledger {
     pub fn revoke(&mut self, id: TokenId) -> Result<(), LedgerError> {
         let index = self.tokens.iter().position(|entry| entry.id == id).ok_or(LedgerError::Unknown)?;
         self.tokens.remove(index);
+        self.ephemeral.remove(&id);
         Ok(())
     }
 
@@ -154,6 +199,20 @@ mod tests {
         assert_eq!(uses(9, [2; 4], 1), Err(LedgerError::Rotated));
         assert_eq!([ledger.revoke(ID), ledger.revoke(ID)], [Ok(()), Err(LedgerError::Unknown)]);
         assert_eq!(ledger.redeem(0, KEY, ID, [1; 16]), Err(LedgerError::Unknown));
+    }
+
+    #[test]
+    fn the_ephemeral_mark_is_saved_and_ends_with_its_token() {
+        let mut ledger = Ledger::default();
+        let is_released_format = |ledger: &Ledger| frame::decode::<Vec<Entry>>(&ledger.to_saved(), 1024).is_ok();
+        ledger.issue(0, ID, record(10)).unwrap();
+        assert!(is_released_format(&ledger) && Ledger::from_saved(&ledger.to_saved(), 1024).as_ref() == Ok(&ledger));
+        ledger.mark_ephemeral(ID);
+        assert!(!is_released_format(&ledger) && Ledger::from_saved(&ledger.to_saved(), 1024).as_ref() == Ok(&ledger));
+        let mut revoked = ledger.clone();
+        revoked.revoke(ID).unwrap();
+        ledger.issue(10, TokenId([1; 8]), record(20)).unwrap();
+        assert!(is_released_format(&revoked) && is_released_format(&ledger));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use zeroize::Zeroizing;
 
-use crate::grant::Grant;
+use crate::grant::{Grant, Tenure};
 use crate::ledger::Claim;
 use crate::token::Token;
 
@@ -41,8 +41,16 @@ pub const VARIABLES: [&str; 6] =
 /// Exchanges a token for a grant. Blocks for up to about 20 s. `variables` are added to this process's environment for the exchange.
 ///
 /// # Errors
-/// [`RedeemError`] names the cause.
+/// [`RedeemError`] names the cause. A token for ephemeral nodes is one.
 pub fn redeem(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Grant, RedeemError> {
+    redeem_any(token, claim, variables)?.permanent().map_err(|reason| RedeemError::Failed(reason.to_owned()))
+}
+
+/// Like [`redeem`], for a joiner that can be ephemeral.
+///
+/// # Errors
+/// [`RedeemError`] names the cause.
+pub fn redeem_any(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Tenure<Grant>, RedeemError> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let path = beside.unwrap_or_else(|| PathBuf::from(DAEMON));
     let output = run(&path, variables, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
@@ -50,7 +58,7 @@ pub fn redeem(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Resu
     if !output.status.success() {
         return Err(RedeemError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
-    Grant::parse(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
+    Grant::parse_any(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
 }
 
 fn run(daemon: &Path, variables: &[(&str, String)], input: &[u8]) -> io::Result<std::process::Output> {

@@ -8,7 +8,7 @@ use data_encoding::HEXLOWER;
 use meshwork_api::credentials::SharedSecret;
 use meshwork_credentials::grant::Grant;
 use meshwork_credentials::ledger::Claim;
-use meshwork_credentials::redeem::redeem;
+use meshwork_credentials::redeem::redeem_any;
 use meshwork_credentials::token::Token;
 use meshwork_identity::Secret;
 
@@ -21,7 +21,8 @@ pub(super) fn expand(
     arguments: &JoinArguments,
     token: &Token,
 ) -> anyhow::Result<(JoinArguments, String)> {
-    let Grant { secret, cluster_secrets, settings } = redeem(token, claim(paths)?, &[])?;
+    let (Grant { secret, cluster_secrets, settings }, is_ephemeral) =
+        redeem_any(token, claim(paths)?, &[])?.into_parts();
     if let (Some(named), Some(given)) = (&settings.cluster, &arguments.cluster)
         && named != given
     {
@@ -44,6 +45,10 @@ pub(super) fn expand(
     }
     if let Some(domain) = &settings.dns_domain {
         lines += &format!("dns-domain = {}\n", serde_json::to_string(domain)?);
+    }
+    // A daemon that lacks the setting rejects this key, whereas it would only report an unknown variable.
+    if is_ephemeral {
+        lines += "ephemeral = true\n";
     }
     let cluster = settings.cluster.or_else(|| arguments.cluster.clone()).or(settings.host_cluster);
     Ok((JoinArguments { address: settings.peers, ipam_range: settings.ranges, cluster, ..arguments.clone() }, lines))

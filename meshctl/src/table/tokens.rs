@@ -1,12 +1,12 @@
 //! `meshctl token list`.
 
-use meshwork_api::credentials::Tokens;
+use meshwork_api::credentials::{TokenList, TokenReport};
 
 use super::{Width, columns, peer};
 use crate::units::age;
 
-pub(crate) fn tokens(tokens: &Tokens, width: Width) -> String {
-    let rows = tokens.tokens.iter().map(|token| {
+pub(crate) fn tokens(tokens: &TokenList, width: Width) -> String {
+    let rows = tokens.tokens.iter().map(|TokenReport { info: token, ephemeral, .. }| {
         [
             token.id.clone(),
             peer(width, &token.issuer, &token.issuer_nickname),
@@ -14,7 +14,8 @@ pub(crate) fn tokens(tokens: &Tokens, width: Width) -> String {
             token.max_uses.map_or_else(|| token.uses.to_string(), |max_uses| format!("{}/{max_uses}", token.uses)),
             token.cluster.clone().unwrap_or_default(),
             if token.restricted { "cluster" } else { "mesh" }.to_owned(),
+            if *ephemeral { "ephemeral" } else { "permanent" }.to_owned(),
         ]
     });
-    columns(["ID", "ISSUER", "EXPIRES IN", "USES", "CLUSTER", "SECRET"], rows)
+    columns(["ID", "ISSUER", "EXPIRES IN", "USES", "CLUSTER", "SECRET", "NODES"], rows)
 }

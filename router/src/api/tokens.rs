@@ -3,22 +3,22 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use meshwork_api::credentials::{CreatedToken, TokenRequest, TokenRevocation, Tokens};
-use meshwork_api::model::{API_VERSION, Done};
+use meshwork_api::credentials::{NewToken, TokenList, TokenOptions, TokenRevocation};
+use meshwork_api::model::Done;
 
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::credentials::{RedeemToken, RevokeToken, TokenFailure};
 use crate::rpc::{Call, Outcome, Refusal};
 
-pub(super) async fn create(State(context): State<Context>, Body(request): Body<TokenRequest>) -> Reply<CreatedToken> {
+pub(super) async fn create(State(context): State<Context>, Body(request): Body<TokenOptions>) -> Reply<NewToken> {
     let credentials = context.credentials()?;
     Ok(Json(credentials.tokens().create(&credentials.secrets().await, request).await?))
 }
 
-pub(super) async fn list(State(context): State<Context>) -> Reply<Tokens> {
+pub(super) async fn list(State(context): State<Context>) -> Reply<TokenList> {
     let credentials = context.credentials()?;
-    Ok(Json(Tokens { api: API_VERSION, tokens: credentials.tokens().list(&credentials.secrets().await).await? }))
+    Ok(Json(credentials.tokens().list(&credentials.secrets().await).await?.into()))
 }
 
 pub(super) async fn revoke(State(context): State<Context>, Body(request): Body<TokenRevocation>) -> Reply<Done> {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use meshwork_credentials::address::remedy_for_silence;
-use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES};
+use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES, Tenure};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{MAX_TOKEN_BYTES, Token};
@@ -62,7 +62,7 @@ pub fn redeem_token() -> Result<(), String> {
     stdout.write_all(&json).and_then(|()| stdout.flush()).map_err(|error| format!("cannot write the result: {error}"))
 }
 
-async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
+async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
     let (dialers, mut attempts) = (Dialers::new()?, JoinSet::new());
     for (position, address) in (0..).zip(token.addresses()) {
         let (target, dialers, token) = (Target::parse(address)?, dialers.clone(), token.clone());
@@ -74,7 +74,7 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
                 ask(exchange, &token, claim).await.map_err(failed)
             };
             match timeout(STAGGER * position + EXCHANGE_TIMEOUT, attempt).await {
-                Ok(Ok(JoinReply::Granted(json))) => Ok(Grant::parse(&Zeroizing::new(json)).map_err(str::to_owned)),
+                Ok(Ok(JoinReply::Granted(json))) => Ok(Grant::parse_any(&Zeroizing::new(json)).map_err(str::to_owned)),
                 Ok(Ok(JoinReply::Refused(reason))) => Ok(Err(printable(&reason))),
                 Ok(Ok(JoinReply::Failed(reason))) => Err(vec![format!("{target}: {}", printable(&reason))]),
                 Ok(Err(failures)) => Err(failures),
@@ -97,9 +97,9 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Grant, String> {
     };
     attempts.shutdown().await;
     let _ = timeout(CLOSE_TIMEOUT, dialers.udp.wait_idle()).await;
-    let mut grant = result?;
+    let (mut grant, is_ephemeral) = result?.into_parts();
     grant.settings.peers = token.addresses().to_vec();
-    Ok(grant)
+    Ok(Tenure::new(grant, is_ephemeral))
 }
 
 /// Names every address that was tried: first those that failed for a known reason, then the silent ones.

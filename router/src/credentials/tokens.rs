@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use meshwork_api::credentials::{CreatedToken, SharedSecret, TokenInfo, TokenRequest};
-use meshwork_credentials::grant::{Grant, JoinSettings};
+use meshwork_api::credentials::{NewToken, SharedSecret, TokenInfo, TokenOptions, TokenReport, TokenRequest};
+use meshwork_credentials::grant::{Grant, JoinSettings, Tenure};
 use meshwork_credentials::ledger::{Claim, Ledger, LedgerError, MAX_TTL_S, MAX_USES, TokenRecord};
 use meshwork_credentials::message::{JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{Token, TokenError, TokenId, derive_key};
@@ -43,7 +43,7 @@ impl Method for RedeemToken {
     const ACCESS: Access = Access::Trusted;
     type Request = (TokenId, Claim, Step);
     /// The error is the issuer's refusal.
-    type Response = Result<Redemption, String>;
+    type Response = Result<Tenure<Redemption>, String>;
 }
 
 /// A member checks first, so that a join which it then refuses costs no use.
@@ -113,8 +113,8 @@ impl Tokens {
     pub(crate) async fn create(
         &self,
         secrets: &[SharedSecret],
-        request: TokenRequest,
-    ) -> Result<CreatedToken, TokenFailure> {
+        TokenOptions { request, ephemeral, .. }: TokenOptions,
+    ) -> Result<NewToken, TokenFailure> {
         validate(&request).map_err(TokenFailure::Invalid)?;
         let TokenRequest { ttl_s, uses, cluster, addresses } = request;
         self.node.join_settings(cluster.clone()).await?.map_err(TokenFailure::Invalid)?;
@@ -126,21 +126,28 @@ impl Tokens {
         let expires_s = unix_time() + u64::from(ttl_s) + 1;
         let record =
             TokenRecord { key_id: secret.key_id(), expires_s, max_uses: uses, uses: 0, cluster, cluster_key_id };
-        self.change(|ledger| ledger.issue(unix_time(), id, record.clone())).await?;
-        tracing::info!(%id, ttl_s, ?uses, "created a join token");
+        self.change(|ledger| {
+            ledger.issue(unix_time(), id, record.clone())?;
+            if ephemeral {
+                ledger.mark_ephemeral(id);
+            }
+            Ok(())
+        })
+        .await?;
+        tracing::info!(%id, ttl_s, ?uses, ephemeral, "created a join token");
         let nickname = self.node.nicknames(vec![self.me]).await?.concat();
         let issuer = meshwork_api::model::PeerName { id: self.me, nickname };
-        Ok(CreatedToken { token: token.to_text().to_string(), info: describe((issuer, id, record)) })
+        Ok(NewToken::new(token.to_text().to_string(), describe((issuer, id, record, ephemeral))))
     }
 
-    pub(crate) async fn list(&self, secrets: &[SharedSecret]) -> Result<Vec<TokenInfo>, NodeGone> {
+    pub(crate) async fn list(&self, secrets: &[SharedSecret]) -> Result<Vec<TokenReport>, NodeGone> {
         let (primary, now_s) = (primary(secrets).key_id(), unix_time());
         let is_current = |wanted: &KeyId| secrets.iter().any(|shared| key_id(shared) == Some(*wanted));
         let mut tokens = self.node.tokens().await?;
-        tokens.retain(|(_, _, record)| {
+        tokens.retain(|(_, _, record, _)| {
             record.key_id == primary && record.cluster_key_id.iter().all(is_current) && now_s < record.expires_s
         });
-        tokens.sort_by_key(|(_, id, record)| (record.expires_s, *id));
+        tokens.sort_by_key(|(_, id, record, _)| (record.expires_s, *id));
         Ok(tokens.into_iter().map(describe).collect())
     }
 
@@ -170,13 +177,16 @@ impl Tokens {
         &self,
         secrets: &[SharedSecret],
         (id, claim, step): (TokenId, Claim, Step),
-    ) -> Result<Result<Redemption, String>, TokenFailure> {
+    ) -> Result<Result<Tenure<Redemption>, String>, TokenFailure> {
         let key_id = primary(secrets).key_id();
-        let redeem = |ledger: &mut Ledger| match step {
-            Step::Check => ledger.clone().redeem(unix_time(), key_id, id, claim),
-            Step::Count => ledger.redeem(unix_time(), key_id, id, claim),
+        let redeem = |ledger: &mut Ledger| {
+            let record = match step {
+                Step::Check => ledger.clone().redeem(unix_time(), key_id, id, claim),
+                Step::Count => ledger.redeem(unix_time(), key_id, id, claim),
+            };
+            Ok((record?, ledger.ephemeral().contains(&id)))
         };
-        let record = match self.change(redeem).await {
+        let (record, is_ephemeral) = match self.change(redeem).await {
             Err(TokenFailure::Ledger(refusal)) => return Ok(Err(refusal.to_string())),
             record => record?,
         };
@@ -184,7 +194,8 @@ impl Tokens {
             tracing::info!(%id, uses = record.uses, "a join token was used");
         }
         let settings = self.node.join_settings(record.cluster).await?;
-        Ok(settings.map(|settings| Redemption { settings, cluster_key_id: record.cluster_key_id }))
+        Ok(settings
+            .map(|settings| Tenure::new(Redemption { settings, cluster_key_id: record.cluster_key_id }, is_ephemeral)))
     }
 
     /// Authenticates a joiner by its token's key, and answers it.
@@ -232,16 +243,17 @@ impl Tokens {
         let mut ledger = before.clone();
         let result = change(&mut ledger)?;
         if ledger != before {
-            files::replace(guard.clone(), Zeroizing::new(frame::encode(&ledger))).await?;
+            files::replace(guard.clone(), Zeroizing::new(ledger.to_saved())).await?;
         }
-        self.node.publish_tokens(ledger.records()).await?;
+        let records = ledger.records().into_iter().map(|(id, record)| (id, record, ledger.ephemeral().contains(&id)));
+        self.node.publish_tokens(records.collect()).await?;
         Ok(result)
     }
 }
 
 fn load(path: &Path) -> io::Result<Ledger> {
     let Some(content) = files::read(path, MAX_LEDGER_BYTES)? else { return Ok(Ledger::default()) };
-    frame::decode(&content, MAX_LEDGER_BYTES).map_err(|error| {
+    Ledger::from_saved(&content, MAX_LEDGER_BYTES).map_err(|error| {
         io::Error::other(format!(
             "cannot read {}: {error}; delete it, which revokes this node's tokens",
             path.display()
@@ -263,7 +275,8 @@ fn validate(request: &TokenRequest) -> Result<(), String> {
     }
 }
 
-fn grant(secrets: Vec<SharedSecret>, Redemption { settings, cluster_key_id }: Redemption) -> JoinReply {
+fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinReply {
+    let (Redemption { settings, cluster_key_id }, is_ephemeral) = redemption.into_parts();
     let is_restricted = cluster_key_id.is_some();
     let is_of_cluster = |shared: &SharedSecret| shared.cluster.is_some() && shared.cluster == settings.cluster;
     if !is_restricted && secrets.iter().any(is_of_cluster) {
@@ -279,11 +292,12 @@ fn grant(secrets: Vec<SharedSecret>, Redemption { settings, cluster_key_id }: Re
     };
     let secret = SharedSecret { cluster: None, ..secret.clone() };
     let cluster_secrets = secrets.into_iter().filter(|shared| !is_restricted && shared.cluster.is_some()).collect();
-    JoinReply::Granted(serde_json::to_vec(&Grant { secret, cluster_secrets, settings }).expect("a grant is valid JSON"))
+    let grant = Tenure::new(Grant { secret, cluster_secrets, settings }, is_ephemeral);
+    JoinReply::Granted(serde_json::to_vec(&grant).expect("a grant is valid JSON"))
 }
 
-fn describe((issuer, id, record): ListedToken) -> TokenInfo {
-    TokenInfo {
+fn describe((issuer, id, record, is_ephemeral): ListedToken) -> TokenReport {
+    let info = TokenInfo {
         id: id.to_string(),
         issuer: issuer.id,
         issuer_nickname: issuer.nickname,
@@ -292,7 +306,8 @@ fn describe((issuer, id, record): ListedToken) -> TokenInfo {
         max_uses: record.max_uses,
         cluster: record.cluster,
         restricted: record.cluster_key_id.is_some(),
-    }
+    };
+    TokenReport::new(info, is_ephemeral)
 }
 
 fn primary(secrets: &[SharedSecret]) -> Secret {
@@ -321,7 +336,7 @@ mod tests {
         let secrets = [shared(None, 1), shared(Some("b"), 2), shared(Some("c"), 3)];
         let granted = |cluster: &str, cluster_key_id| {
             let settings = JoinSettings { cluster: Some(cluster.to_owned()), ..JoinSettings::default() };
-            match grant(secrets.to_vec(), Redemption { settings, cluster_key_id }) {
+            match grant(secrets.to_vec(), Tenure::new(Redemption { settings, cluster_key_id }, false)) {
                 JoinReply::Granted(json) => Some(Grant::parse(&json).unwrap().secret),
                 _ => None,
             }

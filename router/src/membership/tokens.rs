@@ -5,7 +5,7 @@ use std::time::Instant;
 use ipnet::IpNet;
 use meshwork_api::model::PeerName;
 use meshwork_credentials::grant::JoinSettings;
-use meshwork_credentials::ledger::{IssuedTokens, TokenRecord};
+use meshwork_credentials::ledger::{EphemeralTokens, IssuedTokens, TokenRecord};
 use meshwork_credentials::token::TokenId;
 use meshwork_wire::PeerId;
 
@@ -17,17 +17,28 @@ impl OwnedStore for IssuedTokens {
     type Writer = TokenPublisher;
 }
 
-/// A token and its issuer.
-pub(crate) type ListedToken = (PeerName, TokenId, TokenRecord);
+impl OwnedStore for EphemeralTokens {
+    type Writer = TokenPublisher;
+}
+
+/// A token with its issuer, and whether it is ephemeral.
+pub(crate) type ListedToken = (PeerName, TokenId, TokenRecord, bool);
 
 /// Replaces this node's entries.
-pub(crate) fn publish(now: Instant, mesh: &mut StoreWriter<'_, TokenPublisher>, tokens: &[(TokenId, TokenRecord)]) {
+pub(crate) fn publish(
+    now: Instant,
+    mesh: &mut StoreWriter<'_, TokenPublisher>,
+    tokens: &[(TokenId, TokenRecord, bool)],
+) {
     let published: Vec<TokenId> = mesh.gossip().own::<IssuedTokens>().map(|(id, _)| id).collect();
-    for id in published.iter().filter(|id| tokens.iter().all(|(kept, _)| kept != *id)) {
+    for id in published.iter().filter(|id| tokens.iter().all(|(kept, ..)| kept != *id)) {
         mesh.remove::<IssuedTokens>(now, id);
+        mesh.remove::<EphemeralTokens>(now, id);
     }
-    for (id, record) in tokens {
-        if let Err(error) = mesh.put::<IssuedTokens>(now, id, record) {
+    for (id, record, is_ephemeral) in tokens {
+        // The mark goes first, so that an ephemeral token is never listed as a permanent one.
+        let marked = if *is_ephemeral { mesh.put::<EphemeralTokens>(now, id, &()) } else { Ok(()) };
+        if let Err(error) = marked.and_then(|()| mesh.put::<IssuedTokens>(now, id, record)) {
             tracing::warn!(%error, %id, "failed to publish a join token; it is valid, but missing from the list");
         }
     }
@@ -38,7 +49,10 @@ pub(crate) fn list(mesh: &Mesh) -> Vec<ListedToken> {
     let peers = mesh.active().map(|member| member.id).filter(|peer| mesh.trust().has_mesh_secret(*peer));
     let others = peers.flat_map(|peer| mesh.gossip().entries_of::<IssuedTokens>(peer).map(move |entry| (peer, entry)));
     let own = mesh.gossip().own::<IssuedTokens>().map(|entry| (mesh.me(), entry));
-    own.chain(others).map(|(issuer, (id, record))| (mesh.peer_name(issuer), id, record)).collect()
+    let is_ephemeral = |issuer, id| mesh.gossip().get::<EphemeralTokens>(issuer, &id).is_some();
+    own.chain(others)
+        .map(|(issuer, (id, record))| (mesh.peer_name(issuer), id, record, is_ephemeral(issuer, id)))
+        .collect()
 }
 
 /// A member of another cluster whose secret this node does not have.

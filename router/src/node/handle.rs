@@ -229,7 +229,7 @@ impl NodeHandle {
         fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
         fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
-        fn publish_tokens(records: Vec<(TokenId, TokenRecord)>) -> () =
+        fn publish_tokens(records: Vec<(TokenId, TokenRecord, bool)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);
         fn join_settings(cluster: Option<String>) -> Result<JoinSettings, String> =
             tokens::join_settings(&node.mesh, cluster);

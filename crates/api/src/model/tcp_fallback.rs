@@ -16,7 +16,7 @@ pub struct TcpFallback {
     pub listen: Option<SocketAddr>,
     /// The HTTP proxy as HOST:PORT, without credentials; null if none is configured.
     pub proxy: Option<String>,
-    /// The first address of up to eight live members that listen, as HOST:PORT, starting with this node.
+    /// Up to eight addresses of live members that listen, as HOST:PORT, public ones first.
     pub listeners: Vec<String>,
     /// The authenticated connections.
     pub connections: Vec<TcpConnection>,

@@ -22,10 +22,10 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/clusters", "List clusters").returns::<model::Clusters>();
     api.post("/v1/clusters/remove", "Revoke a cluster").body::<model::ClusterName>().returns::<model::RevokedCluster>();
     api.post("/v1/clusters/admit", "Readmit a revoked cluster").body::<model::ClusterName>().returns::<model::Done>();
-    api.get("/v1/tokens", "List join tokens").returns::<credentials::Tokens>();
+    api.get("/v1/tokens", "List join tokens").returns::<credentials::TokenList>();
     api.post("/v1/tokens", "Create a join token")
-        .body::<credentials::TokenRequest>()
-        .returns::<credentials::CreatedToken>();
+        .body::<credentials::TokenOptions>()
+        .returns::<credentials::NewToken>();
     api.post("/v1/tokens/revoke", "Revoke a join token")
         .body::<credentials::TokenRevocation>()
         .returns::<model::Done>();

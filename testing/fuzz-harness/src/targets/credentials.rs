@@ -1,7 +1,8 @@
 //! Join tokens, and the messages and files of credential exchanges.
 
 use meshwork_api::credentials::SharedSecret;
-use meshwork_credentials::grant::{Grant, JoinSettings, MAX_GRANT_BYTES};
+use meshwork_credentials::address::remedy_for_silence;
+use meshwork_credentials::grant::{Grant, JoinSettings, MAX_GRANT_BYTES, Tenure};
 use meshwork_credentials::keychain::{Keychain, MAX_KEYRINGS_BYTES};
 use meshwork_credentials::ledger::{Ledger, TokenRecord};
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
@@ -18,7 +19,8 @@ pub(super) fn run(bytes: &[u8]) {
     rotate(bytes);
     let text = String::from_utf8_lossy(bytes);
     if let Ok(token) = Token::parse(&text) {
-        assert_eq!(Token::parse(&token.to_text()), Ok(token));
+        assert_eq!(Token::parse(&token.to_text()), Ok(token.clone()));
+        let _ = (remedy_for_silence(token.addresses()), token.with_addresses(&["192.0.2.9".to_owned()]));
     }
     if let Ok(id) = text.parse::<TokenId>() {
         assert_eq!(id.to_string(), text.to_ascii_lowercase());
@@ -27,16 +29,17 @@ pub(super) fn run(bytes: &[u8]) {
         assert_eq!(frame::decode(&frame::encode(&hello), MAX_HELLO), Ok(hello));
     }
     let granted = match frame::decode(bytes, MAX_GRANT_BYTES) {
-        Ok(JoinReply::Granted(json)) => Grant::parse(&json),
-        _ => Grant::parse(bytes),
+        Ok(JoinReply::Granted(json)) => Grant::parse_any(&json),
+        _ => Grant::parse_any(bytes),
     };
-    if let Ok(Grant { secret, settings, .. }) = granted {
+    if let Ok((Grant { secret, settings, .. }, _)) = granted.map(Tenure::into_parts) {
         assert!(Secret::parse_hex(&secret.secret).is_ok());
         let own = settings.other_ranges.clone();
         assert!(settings.with_ranges(&own).other_ranges.iter().all(|range| !own.contains(range)));
     }
     let _ = frame::decode::<TokenRecord>(bytes, bytes.len());
-    if let Ok(mut ledger) = frame::decode::<Ledger>(bytes, bytes.len()) {
+    if let Ok(mut ledger) = Ledger::from_saved(bytes, bytes.len()) {
+        assert_eq!(Ledger::from_saved(&ledger.to_saved(), usize::MAX).as_ref(), Ok(&ledger));
         let _ = ledger.redeem(0, [1; 4], ID, [9; 16]);
     }
 }
@@ -86,6 +89,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             ..JoinSettings::default()
         },
     };
+    let ephemeral_grant = serde_json::to_vec(&Tenure::new(&grant, true)).expect("valid JSON");
+    let mut ephemeral_ledger = ledger.clone();
+    ephemeral_ledger.mark_ephemeral(ID);
     let grant = serde_json::to_vec(&grant).expect("valid JSON");
     let (mut sender, mut byte) = (keychain(ISSUER, RECEIVER), 2);
     sender.rotate(&[Peer { id: RECEIVER, state: Presence::Alive, statuses: None }], &[PeerId([9; 16])], &mut || {
@@ -103,5 +109,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         grant,
         frame::encode(&record),
         frame::encode(&ledger),
+        ephemeral_grant,
+        ephemeral_ledger.to_saved(),
     ]
 }

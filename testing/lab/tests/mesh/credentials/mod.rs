@@ -1,5 +1,6 @@
 //! Join tokens, secret rotation and node revocation.
 
+mod ephemeral;
 mod revocation;
 mod rotation;
 mod tokens;
