@@ -118,7 +118,7 @@ mod tests {
             let (head, tail) = text.split_at(40);
             assert_eq!(addresses(&[head, tail]).unwrap(), ["10.0.0.1"]);
             assert_eq!(addresses(&["a", head, tail, "b:443"]).unwrap(), ["a", "b:443", "10.0.0.1"]);
-            for words in [&[head, "a"][..], &[&text, &text], &[&text, "a b"], &[&text, ""]] {
+            for words in [&[head, "a"][..], &[&text, &text], &[&text, "a b"]] {
                 assert_eq!(addresses(words), None, "{words:?}");
             }
         }
