@@ -68,7 +68,7 @@ impl Gossip {
             Ok(replica) => {
                 self.counters.deltas += 1;
                 let served = self.served_by(from);
-                let number = self.install(now, from, origin, replica, served, low_priority);
+                let number = self.install(now, from, origin, replica, &served, low_priority);
                 self.note_change(number, before, low_priority, bytes.into());
                 Ok(())
             }
@@ -100,7 +100,7 @@ impl Gossip {
         if self.members.is_full() {
             return Err(ReceiveError::TooManyMembers(origin));
         }
-        Ok((sequence == 0 && self.admits(now, from, origin)).then(Block::default))
+        Ok((sequence == 0 && !self.members.is_forgotten(origin) && self.admits(now, from, origin)).then(Block::default))
     }
 
     /// Installs a newer replica and queues it on all links except those that have it or are `served` by another node.
@@ -111,7 +111,7 @@ impl Gossip {
         from: PeerId,
         origin: PeerId,
         replica: Arc<Replica>,
-        served: LinkSet,
+        served: &LinkSet,
         low_priority: bool,
     ) -> u32 {
         let number = self.learn(now, origin, replica.manifest.origin, replica.incarnation());
@@ -128,8 +128,9 @@ impl Gossip {
             self.members.links_changed(number, &before);
         }
         self.emit_changed(&stores, origin);
-        let source = self.links.get(&from).map_or(LinkSet::default(), |link| link.bit);
-        let informed = self.satisfied(origin, short_version).with(source).with(served);
+        let mut informed = self.satisfied(origin, short_version);
+        informed.merge(served);
+        self.links.get(&from).into_iter().for_each(|link| informed.insert(link.slot));
         self.broadcast(number, informed);
         number
     }

@@ -55,6 +55,7 @@ use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
 use crate::fallback::Fallback;
 use crate::floating::Floating;
+use crate::ipam::ephemeral::EphemeralNodes;
 use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
 use crate::ipam::own_address::OwnAddress;
@@ -119,6 +120,7 @@ pub struct Node {
 
     allocator_feed: AllocatorFeed,
     small_blocks: SmallBlocks,
+    ephemeral: EphemeralNodes,
     publisher: Publisher,
     retries: RetryLimiter,
     group_commit: GroupCommit,
@@ -238,6 +240,12 @@ impl Node {
             rollback: RollbackDetector::default(),
             allocator_feed: AllocatorFeed::default(),
             small_blocks: SmallBlocks::new(now, &mut mesh.writer()),
+            ephemeral: EphemeralNodes::new(
+                now,
+                &mut mesh.writer(),
+                settings.ephemeral.timeout(),
+                restored.ephemeral_nodes.clone(),
+            ),
             publisher: Publisher::default(),
             retries: RetryLimiter::default(),
             group_commit: GroupCommit::default(),
@@ -323,6 +331,9 @@ impl Node {
         if let Some(failure) = self.io.tunnel.failure() {
             self.process.fatal = Some(FatalError::Tunnel(failure.to_owned()));
         }
+        for peer in self.ephemeral.review(now, &self.mesh, &self.io.allocator.view()) {
+            self.mesh.gossip_mut().forget(peer);
+        }
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
             self.handle_gossip_event(now, event);
         }
@@ -389,6 +400,7 @@ impl Node {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);
         }
+        self.ephemeral.flush(|nodes| self.io.allocator.set_ephemeral_nodes(nodes));
         self.small_blocks.flush(|peers| self.io.allocator.set_small_block_peers(peers));
         self.allocator_feed.flush(
             now,
@@ -529,13 +541,18 @@ impl Node {
             for mut change in self.io.tunnel.turns() {
                 let Some(endpoint) = self.fallback.real_address(change.endpoint) else { continue };
                 change.endpoint = endpoint;
+                if change.via.is_empty() {
+                    self.peering.direct_path_found(now, change.peer);
+                }
                 self.path_monitor.path_changed(&self.mesh, change);
             }
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());
             self.io.kernel.take_news().into_iter().for_each(|news| datapath::record_news(events, news));
-            self.dirty.overlay |= self.path_monitor.update(&self.mesh, self.paths().paths, self.host.mtu());
+            let paths = self.paths().paths;
+            self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
+            self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, reasons) = (self.is_ready(&kernel, &ipam), self.reasons(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &reasons);

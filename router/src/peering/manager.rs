@@ -134,7 +134,7 @@ impl Peering {
         }
         let unidentified = self.links.iter().filter(|(peer, link)| {
             let has_cluster_secret = mesh.trust().secrets().limit(link.sender.key_id).is_some();
-            has_cluster_secret && now > link.since + IDENTIFY_TIMEOUT && mesh.record(*peer).is_none()
+            has_cluster_secret && now > link.since + link.sender.allow(IDENTIFY_TIMEOUT) && mesh.record(*peer).is_none()
         });
         for peer in unidentified.map(|(peer, _)| peer).collect::<Vec<_>>() {
             self.close(now, mesh, peer, "the peer did not identify its cluster", Close::Code(0));
@@ -243,6 +243,11 @@ impl Peering {
         self.neighbours.schedule_review(now, &self.links);
     }
 
+    /// The tunnel has found a direct path to a peer, so a control link may work too.
+    pub(crate) fn direct_path_found(&mut self, now: Instant, peer: PeerId) {
+        self.neighbours.retry(now, &self.links, peer);
+    }
+
     /// Reviews the neighbour selection if that is due, and closes a surplus link.
     pub(crate) fn review(&mut self, now: Instant, mesh: &mut LinkDriver<'_>) {
         if let Some(peer) = self.neighbours.review(now, mesh, &self.links) {
@@ -325,6 +330,7 @@ impl Peering {
         self.neighbours.worked.linked(peer, link.address, link.target.is_some());
         mesh.gossip_mut().link_up(now, peer, link.key);
         mesh.gossip_mut().link_rtt(now, peer, link.min_rtt());
+        mesh.gossip_mut().set_link_delay(peer, link.rtt());
         link.begin();
         self.links.insert(now, link, self.neighbours.peer_connected(peer));
         // Not rewritten when a link closes, so that an isolated node still has peers to dial after a restart.
@@ -503,6 +509,11 @@ impl Peering {
             ("queue_full", self.dropped_frames),
             ("sent_elsewhere", self.neighbours.redirects()),
         ]
+    }
+
+    /// Why this node refuses nodes that depend on it.
+    pub(crate) fn capacity_fault(&self, now: Instant) -> Option<String> {
+        self.neighbours.capacity_fault(now, &self.links)
     }
 
     /// Why a node with targets has no link.
