@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
-use meshwork_state::{ExportedService, KnownPeer, NodeState, StateError, Switch};
+use meshwork_state::{ExportedService, KnownPeer, NodeState, StateError, Switch, WriteFailure};
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
@@ -107,11 +107,12 @@ type Submit = dyn Fn(Update, WriteReply) -> bool + Send + Sync + RefUnwindSafe;
 pub(crate) struct Store {
     restored: Arc<Restored>,
     submit: Arc<Submit>,
+    write_failure: WriteFailure,
 }
 
 impl Store {
     pub(crate) fn new(state: &NodeState, submit: Arc<Submit>) -> Self {
-        Self { restored: Arc::new(Restored::read(state)), submit }
+        Self { restored: Arc::new(Restored::read(state)), submit, write_failure: state.write_failure() }
     }
 
     pub(crate) fn restored(&self) -> &Restored {
@@ -132,6 +133,16 @@ impl Store {
             return Err(StoreError::Busy);
         }
         result.await.unwrap_or(Err(StoreError::Gone))
+    }
+
+    /// Why the latest write to the database failed, whichever component made it.
+    pub(crate) fn write_failure(&self) -> Option<String> {
+        self.write_failure.get()
+    }
+
+    /// Commits an empty transaction, to bring [`Self::write_failure`] up to date.
+    pub(crate) async fn retry_write(&self) {
+        let _ = self.save(Update::Peers(Vec::new())).await;
     }
 
     /// For updates that the node derives again after a restart. A failure is only logged.

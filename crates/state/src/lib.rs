@@ -17,6 +17,7 @@ mod pools;
 mod reservations;
 mod secret;
 mod storage;
+mod write_failure;
 
 pub use compat::*;
 pub use database::{ExportedService, Switch};
@@ -25,3 +26,4 @@ pub use node::{NodeState, Revision};
 pub use peer::KnownPeer;
 pub use pools::LeasePool;
 pub use secret::{LoadedSecrets, SecretWarning, create_secret, load_secret_files};
+pub use write_failure::WriteFailure;

@@ -25,6 +25,7 @@ use zeroize::Zeroizing;
 use crate::database::{self, ExportedService, Fault, Switch, in_use_error};
 use crate::error::StateError;
 use crate::peer::KnownPeer;
+use crate::write_failure::WriteFailure;
 use crate::{file, storage};
 
 const IDENTITY: &str = "identity";
@@ -62,6 +63,7 @@ pub struct NodeState {
     /// This run's id in [`Revision`].
     run: [u8; 16],
     store: Mutex<Store>,
+    write_failure: WriteFailure,
     /// Held until drop, except during a takeover.
     lock: File,
 }
@@ -94,7 +96,7 @@ impl NodeState {
         let store = Mutex::new(Store { database: Some(database), revision, uncertain: false });
         let mut run = [0; 16];
         random(&mut run);
-        Ok(Self { directory: directory.to_owned(), identity, run, store, lock })
+        Ok(Self { directory: directory.to_owned(), identity, run, store, write_failure: WriteFailure::default(), lock })
     }
 
     /// Releases the directory to another process. It must not be accessed until [`Self::take_back`].
@@ -295,7 +297,19 @@ impl NodeState {
         database::catch_corruption(|| work(database)).map_err(|fault| in_use_error(&path, fault))
     }
 
+    /// A handle that tells why the latest write failed.
+    #[must_use]
+    pub fn write_failure(&self) -> WriteFailure {
+        self.write_failure.clone()
+    }
+
     pub(crate) fn write(&self, work: impl FnOnce(&WriteTransaction) -> Result<(), Fault>) -> Result<(), StateError> {
+        let outcome = self.transact(work);
+        self.write_failure.record(&outcome);
+        outcome
+    }
+
+    fn transact(&self, work: impl FnOnce(&WriteTransaction) -> Result<(), Fault>) -> Result<(), StateError> {
         let mut store = self.store();
         let path = self.database_path();
         let next = store.revision.next();

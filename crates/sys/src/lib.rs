@@ -15,6 +15,7 @@
 //! - [`timer`]: a pollable timer
 //! - [`heap`]: releasing free memory
 //! - [`boot`]: boot ID and uptime
+//! - [`disk`]: free space and inodes
 //! - [`sysctl`], [`capability`], [`process`]: kernel settings, privileges and child processes
 
 #[cfg(target_arch = "x86_64")]
@@ -22,6 +23,7 @@ pub mod aes_gcm;
 pub mod boot;
 pub mod capability;
 mod compat;
+pub mod disk;
 mod error;
 pub mod handover;
 pub mod heap;

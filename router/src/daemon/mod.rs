@@ -225,6 +225,8 @@ async fn run(
     }
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
+    let watch_disk = health::disk::watch(config.state_dir.clone(), allocator.store().clone(), node.clone());
+    supervisor::spawn("disk check", watch_disk);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
     let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
     let bgp = crate::bgp::start(bgp, &config, &node, service_proxy.clone(), found_datapath)?;

@@ -1,8 +1,10 @@
 //! `--check`: runs every reversible startup step and reports all failures at once.
 
 use std::io::Write;
+use std::path::Path;
 
 use meshwork_api::install::{Installation, Step};
+use meshwork_state::StateError;
 use meshwork_sys::netlink::Netlink;
 use meshwork_sys::nft;
 use meshwork_sys::tun::{Tun, TunOptions};
@@ -12,6 +14,7 @@ use crate::config::Config;
 use crate::datapath::kernel::guard;
 use crate::datapath::kernel::underlay::Underlay;
 use crate::dns::host_resolver;
+use crate::health::disk;
 
 /// A temporary device, because the daemon may be starting with the real one.
 const TRIED_DEVICE: &str = "meshtry0";
@@ -32,6 +35,7 @@ pub(super) async fn check(config: &Config) -> Result<(), StartError> {
         ),
         ("metrics port", metrics(config, None).await.map(|_| format!("{} is free", config.metrics_listen))),
         ("pod range", range(config)),
+        ("state directory", state_directory(config)),
     ];
     let names = config.dns_host.then(|| Step::good("host DNS", host_resolver::describe_setup()));
     let (mut steps, mut first) = (Vec::new(), None);
@@ -54,6 +58,13 @@ fn secret(config: &Config) -> Result<String, StartError> {
     secrets::expect(config)?;
     let is_new = secrets::missing(config).is_some();
     Ok(if is_new { "none yet; this node will generate one" } else { "found" }.to_owned())
+}
+
+/// Tests the nearest directory that exists, because a check must leave nothing behind.
+fn state_directory(config: &Config) -> Result<String, StartError> {
+    let existing = config.state_dir.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
+    disk::test_write(existing).map_err(StateError::from)?;
+    Ok(format!("{} can be written", config.state_dir.display()))
 }
 
 fn range(config: &Config) -> Result<String, StartError> {

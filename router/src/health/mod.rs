@@ -9,8 +9,10 @@
 //! - [`firewall`], [`report`]: which chain drops a failed probe, and the message for the operator
 //! - [`egress`]: whether the host firewall lets pods reach the outside and natively routed peers
 //! - [`controller`]: whether `mesh-npc` is running
+//! - [`disk`]: whether the state directory accepts writes
 
 pub(crate) mod controller;
+pub(crate) mod disk;
 mod egress;
 pub(crate) mod firewall;
 pub(crate) mod packet;

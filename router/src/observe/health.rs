@@ -26,6 +26,7 @@ pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
+    DiskFault(Option<String>),
     Bgp(Arc<Bgp>),
     ServiceProxy(ProxyHealth),
 }
@@ -45,6 +46,7 @@ pub(crate) struct Health {
     blocked_port: Option<String>,
     egress_fault: Option<String>,
     controller_fault: Option<String>,
+    disk_fault: Option<String>,
     pub(crate) service_proxy: ProxyHealth,
     bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
@@ -60,6 +62,7 @@ impl Health {
             }
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
+            Measurement::DiskFault(fault) => self.disk_fault = fault,
             Measurement::ServiceProxy(health) => self.service_proxy = health,
             Measurement::Bgp(report) => self.bgp = report,
         }
@@ -68,7 +71,7 @@ impl Health {
     pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
         let checks = failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault);
-        checks.chain(&self.bgp.problems).chain(&self.service_proxy.faults).cloned()
+        self.disk_fault.iter().chain(checks).chain(&self.bgp.problems).chain(&self.service_proxy.faults).cloned()
     }
 
     pub(crate) fn bgp(&self) -> Arc<Bgp> {
@@ -77,7 +80,7 @@ impl Health {
 
     /// Whether the node should get no new pods.
     pub(crate) fn is_outage(&self) -> bool {
-        self.is_outage
+        self.is_outage || self.disk_fault.is_some()
     }
 
     pub(crate) fn report(&self) -> ProbeReport {

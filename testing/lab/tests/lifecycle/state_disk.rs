@@ -1,8 +1,10 @@
 //! Full, read-only and corrupt state storage: every lease is durable, errors are clear, and traffic continues.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use meshwork_api::install::Installation;
 use meshwork_api::model::{Leases, Status};
 use meshwork_lab::{Host, Lab, Pod, Progress, eventually, figure, took};
 
@@ -20,10 +22,96 @@ fn a_full_disk_refuses_new_pods_and_loses_no_lease() {
     let refused = add_until_refused(node);
     figure(format_args!("leases held when the full disk refused another: {}", leases(node)));
     assert!(refused.contains("is full") && refused.contains("free some space"), "{refused}");
+    // The next daemon is not ready, unless its start has freed the reserve.
     assert_leases_are_durable(&lab, &pods);
 
     node.free_disk().unwrap();
+    lab.wait_until_ready(DEADLINE).unwrap();
     node.pod("later").unwrap();
+}
+
+#[test]
+fn each_fault_of_the_disk_is_reported_before_a_pod_fails_and_ends_by_itself() {
+    let (lab, pods) = on_a_small_disk("blreported");
+    let node = lab.host(2);
+    let in_state =
+        |script: &str| node.exec(["sh", "-ec", &format!("cd {}; {script}", node.state().display())]).unwrap();
+    node.fill_disk().unwrap();
+    assert_reported(node, "the disk is full; free some space");
+    assert!(answers(&pods), "pods keep talking");
+    node.free_disk().unwrap();
+    assert_recovers(node, "after-space");
+
+    in_state("mkdir many; n=0; while true >many/$n; do n=$((n + 1)); done");
+    assert_reported(node, "it has no free inodes");
+    in_state("rm -r many");
+    assert_recovers(node, "after-inodes");
+
+    // Open files prevent a read-only remount, so a read-only mount covers the directory instead.
+    in_state("mount --bind -o ro $PWD $PWD");
+    assert_reported(node, "the file system is read-only");
+    node.exec([Path::new("umount"), Path::new("--lazy"), &node.state()]).unwrap();
+    assert_recovers(node, "after-remount");
+
+    // A fault of the database file alone shows with the first write to it.
+    in_state("chattr +i meshwork.redb");
+    assert!(node.pod("refused").is_err());
+    assert_reported(node, "meshwork.redb");
+    in_state("chattr -i meshwork.redb");
+    assert_recovers(node, "after-database");
+
+    // The lab's loop device shrinks to nothing, so every write to it fails.
+    let image = node.directory().join("disk");
+    in_state(&format!("device=$(findmnt -no SOURCE $PWD); truncate -s 0 {}; losetup -c $device", image.display()));
+    assert_reported(node, "check dmesg");
+    assert!(answers(&pods), "pods keep talking");
+}
+
+#[test]
+fn a_host_with_a_full_disk_fails_the_check_before_the_installation() {
+    let lab = Lab::build("blpreflight").unwrap().hosts(1).without_daemons().unwrap();
+    let node = lab.host(1);
+    node.give_disk(DISK).unwrap();
+    let failures = || {
+        let output = node.namespace().output(node.daemon_line().into_iter().chain(["--check".into()])).unwrap();
+        let steps = serde_json::from_slice::<Installation>(&output.stdout).unwrap().steps;
+        Vec::from_iter(steps.into_iter().filter(|step| !step.good).map(|step| step.found))
+    };
+    assert_eq!(failures(), [""; 0]);
+    node.fill_disk().unwrap();
+    assert!(matches!(&failures()[..], [found] if found.contains("the disk is full")), "{:?}", failures());
+}
+
+/// Whether each of `status`, `check install` and `/readyz` passes, and what it prints.
+fn checks(host: &Host) -> [(bool, String); 3] {
+    let readyz = ["curl", "-s", "--fail-with-body", "http://127.0.0.1:6782/readyz"].map(Into::into).into();
+    [host.meshctl_line(&["status"]), host.meshctl_line(&["check", "install"]), readyz].map(|line| {
+        let output = host.namespace().output(line).unwrap();
+        let words = String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
+        (output.status.success(), words)
+    })
+}
+
+#[track_caller]
+fn wait_for_checks(host: &Host, what: &str, is_expected: impl Fn(&(bool, String)) -> bool) {
+    let (started, deadline) = (Instant::now(), DEADLINE * 3);
+    eventually(deadline, what, || {
+        let checks = checks(host);
+        Ok(if checks.iter().all(&is_expected) { Progress::Done(()) } else { Progress::Missing(format!("{checks:#?}")) })
+    })
+    .unwrap();
+    took(what, started.elapsed());
+}
+
+#[track_caller]
+fn assert_reported(host: &Host, cause: &str) {
+    wait_for_checks(host, &format!("a report of {cause:?}"), |(passes, text)| !passes && text.contains(cause));
+}
+
+#[track_caller]
+fn assert_recovers(host: &Host, pod: &str) {
+    wait_for_checks(host, "the recovery", |(passes, _)| *passes);
+    host.pod(pod).unwrap();
 }
 
 #[test]
@@ -118,7 +206,11 @@ fn assert_leases_are_durable(lab: &Lab, pods: &[Pod; 2]) {
     assert!(answers(pods), "pods keep talking");
     node.kill().unwrap();
     node.start().unwrap();
-    lab.wait_until_ready(DEADLINE).unwrap();
+    eventually(DEADLINE, "the next daemon's addresses", || {
+        let has_started = node.get::<Status>("/v1/status").is_ok_and(|status| !status.overlay.is_empty());
+        Ok(if has_started { Progress::Done(()) } else { Progress::Missing("an overlay address".into()) })
+    })
+    .unwrap();
     assert_eq!(leases(node), held);
     figure(format_args!("{held} of {held} leases still held by the next daemon"));
     eventually(DEADLINE, "pod connectivity", || {
