@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use meshwork_api::client::Client;
-use meshwork_api::trace::{DEFAULT_TIMEOUT_S, TraceReport, TraceRequest, TraceVerdict};
+use meshwork_api::trace::{MAX_EXTENDED_TIMEOUT_S, TraceReport, TraceRequest, TraceVerdict};
 
 use crate::cli::Global;
 use crate::output::print;
@@ -49,11 +49,11 @@ fn destination(text: &str) -> Result<(String, Option<u16>), &'static str> {
 }
 
 pub(crate) fn run(global: &Global, arguments: &TraceArguments) -> anyhow::Result<bool> {
-    let seconds = global.timeout_or(DEFAULT_TIMEOUT_S);
+    let seconds = global.timeout_or(MAX_EXTENDED_TIMEOUT_S);
     let mut request = TraceRequest::default();
     (request.source, (request.destination, request.port)) = (arguments.source.clone(), arguments.destination.clone());
     (request.udp, request.ipv6, request.size) = (arguments.udp, arguments.ipv6, arguments.size);
-    request.timeout_s = Some(seconds);
+    request.timeout_s = global.explicit_timeout().map(|_| seconds);
     let client = Client::new(&global.socket).with_timeout(Duration::from_secs(seconds.into()) + GRACE);
     let report: TraceReport = client.post("/v1/trace", &request)?;
     print(global.output, &report, table::trace)?;

@@ -38,6 +38,7 @@ mod health;
 pub mod ipam;
 mod listener;
 pub mod log;
+mod loss;
 mod membership;
 mod multicast;
 pub mod node;

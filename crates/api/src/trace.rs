@@ -10,6 +10,9 @@ pub const DEFAULT_TIMEOUT_S: u32 = 9;
 /// The longest time limit, in seconds.
 pub const MAX_TIMEOUT_S: u32 = 60;
 
+/// How far a slow path can extend the default time limit, in seconds.
+pub const MAX_EXTENDED_TIMEOUT_S: u32 = 120;
+
 /// Body of `POST /v1/trace`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -31,7 +34,7 @@ pub struct TraceRequest {
     /// Size of the IP packet in bytes. By default, a small packet is followed by one of the source's MTU.
     #[serde(default)]
     pub size: Option<u16>,
-    /// Time limit in seconds, from 1 to 60; 9 by default.
+    /// Time limit in seconds, from 1 to 60. By default it is 9, and grows with the round-trip time.
     #[serde(default)]
     pub timeout_s: Option<u32>,
 }
@@ -232,6 +235,8 @@ pub enum TraceCause {
     PeerTooOld,
     /// The node did not answer the trace's requests.
     NodeUnreachable,
+    /// Some packets get through, but many are lost.
+    PacketLoss,
     /// Any other reason.
     #[serde(other)]
     Other,

@@ -149,7 +149,8 @@ pub(crate) enum Command {
     /// Send a packet from a pod or node, and show the step that drops it
     ///
     /// Reports DNS, Service translation, policies, firewalls, route, path, delivery and reply on both nodes. Runs on any
-    /// node. --timeout defaults to 9 s and is at most 60 s. Exits with 1 unless the destination is reachable.
+    /// node. --timeout is at most 60 s; the default is 9 s, or more on a slow or lossy path. Exits with 1 unless the
+    /// destination is reachable without heavy packet loss.
     #[command(after_help = examples(&["trace shop/web shop/db:5432", "trace node-1 192.0.2.53:53 --udp"]))]
     Trace(crate::trace::TraceArguments),
     /// List subnet routes, their advertisers and why any is unused

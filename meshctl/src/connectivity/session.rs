@@ -21,7 +21,7 @@ use crate::progress::Progress;
 use crate::units::count;
 
 /// Longer than the daemon waits for another node.
-const STEP_TIMEOUT: Duration = Duration::from_secs(35);
+const STEP_TIMEOUT: Duration = Duration::from_secs(95);
 
 /// Also the timeout of a renewal, so that a lost one is repeated well within [`ENDPOINT_LIFETIME`].
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);

@@ -12,14 +12,24 @@ use meshwork_api::connectivity::{
 use meshwork_api::model::Resolver;
 
 use super::capture::Capture;
+use super::echo::EchoFlow;
 use super::link::Link;
+use super::packet::Body;
 use super::round::{Exchange, Request, Round, udp_overhead};
 use super::{Participant, SERVICE_PORT};
+use crate::loss;
 use crate::paths::Permitted;
 
-/// Attempts are counted instead of seconds, so a stall of the process costs one attempt. A round takes up to 5 s.
+/// Attempts are counted instead of seconds, so a stall of the process costs one attempt. On a fast path, a round takes up
+/// to 5 s.
 const ATTEMPTS: u32 = 20;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A round also allows for this many round trips: a handshake, the exchange itself, and a queue that grows meanwhile.
+const ROUND_TRIPS: u32 = 3;
+
+/// The slowest path that is allowed for, and the assumption for one that has not been measured yet.
+const MAX_RTT: Duration = Duration::from_secs(5);
 
 /// Checks that look for something that must not happen send this many packets that are known to get through.
 const SAMPLES: u32 = 3;
@@ -67,6 +77,8 @@ pub(crate) struct Client {
     own: TestServer,
     resolver: Resolver,
     ports: Cycle<Range<u16>>,
+    /// Of each round.
+    attempts: u32,
 }
 
 /// The two addresses of a pair in one family.
@@ -85,13 +97,16 @@ impl Route {
         CheckResult::new(check, Some(Family::of(self.to)), verdict, detail)
     }
 
-    fn outcome(self, check: Check, outcome: Result<String, String>) -> CheckResult {
+    fn outcome(self, check: Check, outcome: Outcome) -> CheckResult {
         match outcome {
             Ok(detail) => self.result(check, Verdict::Passed, detail),
             Err(detail) => self.result(check, Verdict::Failed, detail),
         }
     }
 }
+
+/// What a check observed, as an error if it failed.
+type Outcome = Result<String, String>;
 
 /// A check that passes if its exchange is answered.
 type Planned = (Check, Route, Exchange);
@@ -111,10 +126,16 @@ impl Client {
         let mut ports = CLIENT_PORTS.cycle();
         // Avoids the conntrack entries of an earlier test with the same addresses.
         ports.nth(crate::random::number() as usize % CLIENT_PORTS.len());
-        Self { link, participant, own, resolver, ports }
+        Self { link, participant, own, resolver, ports, attempts: ATTEMPTS }
     }
 
-    /// Runs all checks against another endpoint, in at most four rounds.
+    /// Sets the round-trip time that the next checks allow for.
+    pub(crate) fn allow_for(&mut self, rtt: Option<Duration>) {
+        let delay = rtt.unwrap_or(MAX_RTT).min(MAX_RTT) * ROUND_TRIPS;
+        self.attempts = ATTEMPTS + (delay.as_millis() / ATTEMPT_TIMEOUT.as_millis()) as u32;
+    }
+
+    /// Runs all checks against another endpoint, in at most four rounds and a measurement of loss.
     pub(crate) fn check_pair(&mut self, target: &PairTarget, permitted: Permitted) -> io::Result<Vec<CheckResult>> {
         let routes = self.routes(&target.server.addresses);
         if routes.is_empty() {
@@ -126,7 +147,10 @@ impl Client {
             routes.iter().map(|route| requests().map(|request| route.exchange(ECHO_PORT, request))).collect();
         self.run(basic.iter_mut().flatten(), None)?;
         for (route, [tcp, udp]) in routes.iter().zip(&basic) {
-            let outcome = tcp.outcome().and_then(|tcp| Ok(format!("{tcp}; {}", udp.outcome()?)));
+            let mut outcome = tcp.outcome().and_then(|tcp| Ok(format!("{tcp}; {}", udp.outcome()?)));
+            if udp.is_answered() {
+                outcome = self.with_loss(*route, Body::Udp, outcome)?;
+            }
             if outcome.is_ok() {
                 working.push(*route);
             } else {
@@ -155,8 +179,11 @@ impl Client {
         let Some(&route) = self.routes(overlay).first() else {
             return Ok(vec![skipped(Check::PodToNode, "the node has no overlay address in a common IP family")]);
         };
-        let ping = route.exchange(ECHO_PORT, Request::Ping(random_payload(MARKER_LEN)));
-        let mut results = self.run_planned(vec![(Check::PodToNode, route, ping)])?;
+        let mut ping = route.exchange(ECHO_PORT, Request::Ping(random_payload(MARKER_LEN)));
+        self.run([&mut ping], None)?;
+        let outcome =
+            if ping.is_answered() { self.with_loss(route, Body::EchoRequest, ping.outcome())? } else { ping.outcome() };
+        let mut results = vec![route.outcome(Check::PodToNode, outcome)];
         if results.iter().all(|result| result.verdict == Verdict::Passed) {
             results.extend(self.check_encryption(&[route], Request::Ping, permitted)?);
         } else {
@@ -188,6 +215,17 @@ impl Client {
             results.push(result);
         }
         Ok(results)
+    }
+
+    /// Adds the route's packet loss to the outcome of a check, which fails if the loss is significant.
+    fn with_loss(&mut self, route: Route, body: fn(Vec<u8>) -> Body, outcome: Outcome) -> io::Result<Outcome> {
+        let (source, destination) = ((route.from, self.ports.next().unwrap_or_default()), (route.to, ECHO_PORT));
+        let mut flow = EchoFlow { link: &mut self.link, source: source.into(), destination: destination.into(), body };
+        Ok(match loss::measure(&mut flow, ATTEMPT_TIMEOUT * self.attempts)? {
+            Some(loss) if loss.is_significant() => Err(format!("{loss} between {} and {}", route.from, route.to)),
+            Some(loss) => outcome.map(|detail| format!("{detail}; {loss}")),
+            None => outcome.and(Err(format!("{} answered once, but none of the echoes after that", route.to))),
+        })
     }
 
     /// One route for each family that the client shares with these addresses, IPv4 first.
@@ -312,7 +350,7 @@ impl Client {
         mut capture: Option<&mut Capture>,
     ) -> io::Result<Round<'a>> {
         let mut round = Round::new(exchanges);
-        for _ in 0..ATTEMPTS {
+        for _ in 0..self.attempts {
             if round.is_complete() {
                 break;
             }

@@ -6,6 +6,7 @@
 
 mod capture;
 mod client;
+mod echo;
 #[doc(hidden)]
 pub mod fuzzing;
 mod link;

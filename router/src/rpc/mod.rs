@@ -24,7 +24,8 @@ pub(crate) const RPC_TOPIC: u16 = 3;
 /// The largest request or response in bytes of JSON. It must fit one gossip message.
 pub(crate) const MAX_BODY: usize = 15_000;
 
-const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+/// Enough for the checks of a connectivity test over a path with a round-trip time of several seconds.
+const MAX_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A kind of request. Bodies are JSON, so that fields can be added with `serde(default)`.
 pub(crate) trait Method {

@@ -18,18 +18,19 @@ use tokio::task::spawn_blocking;
 
 use super::flow::{CLIENT_PORTS, Flow};
 use super::protocol::{
-    Close, DescribeAnnouncement, DescribePath, DescribeRoute, Observation, Observe, OpenOutside, OpenSource, OpenWatch,
+    Close, DescribeAnnouncement, DescribePath, DescribeRoute, MeasureLoss, Observe, OpenOutside, OpenSource, OpenWatch,
     PathFacts, Resolve, RouteFacts, SessionId, Source,
 };
 use super::session::{Session, Surroundings};
 use super::{fault, lookup, outside};
 use crate::datapath::kernel::TRACE_LINK_PREFIX;
 use crate::health::packet::Protocol;
+use crate::loss;
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::health::BLOCKED_PORT;
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
-/// Each session adds two chains to every netfilter hook. A trace has up to three at a time.
+/// Each session adds two chains to every netfilter hook. A trace has up to four at a time.
 const MAX_SESSIONS: usize = 16;
 
 /// The fields are dropped in order, so the slot is free only after the kernel objects are gone.
@@ -90,7 +91,18 @@ impl Agent {
                 call.serve::<DescribeAnnouncement, _>(|_, request| text(self.announcement(request.address))).await
             }
             OpenWatch::NAME => call.serve::<OpenWatch, _>(|by, request| text(self.open_watch(by.peer, request))).await,
-            Observe::NAME => call.serve::<Observe, _>(|by, request| text(self.observe(by.peer, request))).await,
+            Observe::NAME => {
+                call.serve::<Observe, _>(|by, Observe { session, probe, wait_ms }| {
+                    text(self.in_session(by.peer, session, move |it| it.observe(probe, bounded(wait_ms))))
+                })
+                .await
+            }
+            MeasureLoss::NAME => {
+                call.serve::<MeasureLoss, _>(|by, MeasureLoss { session, wait_ms }| {
+                    text(self.in_session(by.peer, session, move |it| loss::measure(it, bounded(wait_ms))))
+                })
+                .await
+            }
             DescribePath::NAME => call.serve::<DescribePath, _>(|_, request| text(self.path(request.peer))).await,
             DescribeRoute::NAME => call.serve::<DescribeRoute, _>(|_, request| text(self.route(request.address))).await,
             Close::NAME => call.serve::<Close, _>(|by, request| text(self.close(by.peer, request.session))).await,
@@ -156,12 +168,16 @@ impl Agent {
         Ok(self.register(caller, session, permit, request.lifetime_ms))
     }
 
-    async fn observe(&self, caller: PeerId, request: Observe) -> Result<Observation, AgentError> {
-        let slot = self.sessions().get(&(caller, request.session)).cloned().ok_or(AgentError::Expired)?;
+    async fn in_session<T: Send + 'static>(
+        &self,
+        caller: PeerId,
+        session: SessionId,
+        work: impl FnOnce(&mut Session) -> meshwork_sys::Result<T> + Send + 'static,
+    ) -> Result<T, AgentError> {
+        let slot = self.sessions().get(&(caller, session)).cloned().ok_or(AgentError::Expired)?;
         // Not waiting for the lock keeps one caller from occupying a thread per request.
-        let observe =
-            move || Ok(slot.session.try_lock().ok().map(|mut it| it.observe(request.probe, bounded(request.wait_ms))));
-        Ok(blocking(observe).await?.ok_or(AgentError::Busy)??)
+        let work = move || Ok(slot.session.try_lock().ok().map(|mut it| work(&mut it)));
+        Ok(blocking(work).await?.ok_or(AgentError::Busy)??)
     }
 
     async fn close(&self, caller: PeerId, session: SessionId) -> Result<(), AgentError> {

@@ -1,12 +1,15 @@
 //! Runs one trace: resolves the names, sends the probes and collects the evidence within the time limit.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+mod loss;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use meshwork_api::model::{Peer, PeerState};
 use meshwork_api::trace::{
-    DEFAULT_TIMEOUT_S, MAX_TIMEOUT_S, TraceCause as Cause, TraceReport, TraceRequest, TraceStage as Stage, TraceStatus,
-    TraceStep as Step, TraceVerdict,
+    MAX_TIMEOUT_S, TraceCause as Cause, TraceReport, TraceRequest, TraceStage as Stage, TraceStatus, TraceStep as Step,
+    TraceVerdict,
 };
 use meshwork_dns::Dns;
 use meshwork_wire::PeerId;
@@ -19,6 +22,7 @@ use super::protocol::{
     Close, DescribeAnnouncement, DescribePath, DescribeRoute, End, Observation, Observe, OpenOutside, OpenSource,
     OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
 };
+use super::timing::Timing;
 use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
 use crate::node::{NodeGone, NodeHandle};
@@ -34,10 +38,8 @@ const ATTEMPTS: usize = 2;
 /// Linux sends one ICMP error per second to a host, and the tunnel's own packets to a dead daemon compete for them.
 const UNDERLAY_ATTEMPTS: usize = 5;
 
-/// The time limit is divided by these for the wait for a reply, for a request to a node and for DNS.
-const REPLY_SHARE: u32 = 12;
-const CALL_SHARE: u32 = 5;
-const DNS_SHARE: u32 = 3;
+/// Assumed for a live peer that has not been measured yet. Timeouts allow for twice as much.
+const UNKNOWN_RTT: Duration = Duration::from_secs(2);
 
 /// A request that cannot be traced.
 #[derive(Debug, thiserror::Error)]
@@ -70,8 +72,11 @@ pub(crate) async fn run(
     proxy: Option<&ServiceProxy>,
     request: &TraceRequest,
 ) -> Result<TraceReport, TraceError> {
-    let (protocol, limit) = validate(request).map_err(|reason| TraceError::Invalid(reason.to_owned()))?;
-    let deadline = Instant::now() + limit;
+    let protocol = validate(request).map_err(|reason| TraceError::Invalid(reason.to_owned()))?;
+    let mut timing = Timing::new(request.timeout_s);
+    // Whatever delays every link of this node, such as the queue of its uplink, delays packets to the outside too.
+    let links = node.connections().await?.connections;
+    timing.allow_for(Duration::from_micros(links.iter().filter_map(|link| link.rtt_us).min().unwrap_or_default()));
     let (nodes, peers) = (node.all_node_pods().await?, node.peers().await?.peers);
     let directory = Directory { nodes, peers, services: node.shared_services().await?.services };
     let unknown = || {
@@ -89,9 +94,9 @@ pub(crate) async fn run(
     };
     let is_cluster_service = match dns.filter(|_| directory.is_only_remote(&request.destination)) {
         Some(dns) => {
-            let query = resolve_request(DnsName::new(&request.destination), &source, request.ipv6, limit / DNS_SHARE);
+            let query = resolve_request(DnsName::new(&request.destination), &source, request.ipv6, timing.dns());
             // Only an ExternalName Service waits for upstream servers.
-            tokio::time::timeout(limit / DNS_SHARE, is_cluster_service(dns, &query)).await.unwrap_or(true)
+            tokio::time::timeout(timing.dns(), is_cluster_service(dns, &query)).await.unwrap_or(true)
         }
         None => false,
     };
@@ -104,8 +109,9 @@ pub(crate) async fn run(
         directory,
         source,
         outsider,
-        limit,
-        deadline,
+        timing,
+        timed_peers: BTreeSet::new(),
+        has_measured_loss: false,
         refusals: BTreeMap::new(),
         steps: Vec::new(),
     };
@@ -113,6 +119,12 @@ pub(crate) async fn run(
         Ok(()) => {}
         Err(Abort::Step(step)) => trace.steps.push(*step),
         Err(Abort::Invalid(reason)) => return Err(TraceError::Invalid(reason)),
+    }
+    if !trace.has_measured_loss && trace.steps.last().is_some_and(|last| last.status != TraceStatus::Failed) {
+        trace.timing.allow_for_loss();
+        if let Some(finding) = trace.check_loss_to_source().await {
+            finding.add_to(&mut trace.steps);
+        }
     }
     Ok(TraceReport::new(trace.steps))
 }
@@ -131,22 +143,20 @@ fn resolve_request(DnsName { name, is_service }: DnsName, source: &Endpoint, ipv
     Resolve { name, namespace, is_service, ipv6, timeout_ms: milliseconds(wait) }
 }
 
-fn validate(request: &TraceRequest) -> Result<(Protocol, Duration), &'static str> {
+fn validate(request: &TraceRequest) -> Result<Protocol, &'static str> {
     if [&request.source, &request.destination].iter().any(|name| !(1..=MAX_NAME_BYTES).contains(&name.len())) {
         return Err("the source and the destination must have 1 to 512 bytes");
     }
-    let seconds = request.timeout_s.unwrap_or(DEFAULT_TIMEOUT_S);
-    if !(1..=MAX_TIMEOUT_S).contains(&seconds) {
+    if request.timeout_s.is_some_and(|seconds| !(1..=MAX_TIMEOUT_S).contains(&seconds)) {
         return Err("the time limit of a trace must be 1 to 60 seconds");
     }
-    let protocol = match (request.port, request.udp) {
-        (Some(0), _) => return Err("the port must be 1 to 65535"),
-        (None, true) => return Err("UDP needs a destination port"),
-        (None, false) => Protocol::Icmp,
-        (Some(_), false) => Protocol::Tcp,
-        (Some(_), true) => Protocol::Udp,
-    };
-    Ok((protocol, Duration::from_secs(seconds.into())))
+    match (request.port, request.udp) {
+        (Some(0), _) => Err("the port must be 1 to 65535"),
+        (None, true) => Err("UDP needs a destination port"),
+        (None, false) => Ok(Protocol::Icmp),
+        (Some(_), false) => Ok(Protocol::Tcp),
+        (Some(_), true) => Ok(Protocol::Udp),
+    }
 }
 
 struct Trace<'a> {
@@ -156,8 +166,10 @@ struct Trace<'a> {
     source: Endpoint,
     /// The source's address, if it is a machine outside the mesh.
     outsider: Option<IpAddr>,
-    limit: Duration,
-    deadline: Instant,
+    timing: Timing,
+    /// The nodes whose round-trip time `timing` allows for.
+    timed_peers: BTreeSet<PeerId>,
+    has_measured_loss: bool,
     /// Destination nodes that refused a watch. They are not asked again.
     refusals: BTreeMap<PeerId, RpcError>,
     steps: Vec<Step>,
@@ -174,6 +186,7 @@ impl Trace<'_> {
         let pod =
             self.source.namespace.as_ref().map(|_| of_family(&request.source, &self.source.addresses)).transpose()?;
         let pod = pod.or(self.outsider.map(|address| of_family(&request.source, &[address])).transpose()?);
+        self.allow_for_own_path(self.source.node.id).await;
         let (address, is_cluster_ip) = match destination {
             Destination::Addresses(addresses) => (of_family(&request.destination, &addresses)?, false),
             Destination::Name(name) => self.resolve(name, pod, ipv6).await?,
@@ -205,18 +218,52 @@ impl Trace<'_> {
         let server = SocketAddr::new(address, request.port.unwrap_or_default());
         let small = self.probe(pod, protocol, server, request.size).await?;
         let mut steps = small.steps();
-        if let Some(last) = steps.last_mut().filter(|last| last.cause == Some(Cause::PathDown))
-            && let Some(refined) = self.check_underlay(&small).await
-        {
+        let last = small.last_step();
+        let may_lose = self.outsider.is_none() && (last.status != TraceStatus::Failed || small.may_be_loss());
+        self.timing.allow_for_loss();
+        let (refined, loss) = tokio::join!(
+            async { if last.cause == Some(Cause::PathDown) { self.check_underlay(&small).await } else { None } },
+            async { if may_lose { self.check_loss(pod, &small).await } else { None } },
+        );
+        if let Some((last, refined)) = steps.last_mut().zip(refined) {
             *last = refined;
         }
+        self.has_measured_loss = loss.is_some();
+        // A full-size probe that heavy loss takes would look like an MTU black hole.
+        let tests_mtu = request.size.is_none() && !loss.as_ref().is_some_and(loss::Finding::is_heavy);
+        loss.into_iter().for_each(|finding| finding.add_to(&mut steps));
         let is_reachable = TraceReport::new(steps.clone()).verdict == TraceVerdict::Reachable;
         self.steps.extend(steps);
-        if is_reachable && request.size.is_none() {
+        if is_reachable && tests_mtu {
             let step = self.check_mtu(pod, &small).await.map_err(at(Stage::Mtu))?;
             self.steps.push(step);
         }
         Ok(())
+    }
+
+    /// Allows for this node's requests to `peer`.
+    async fn allow_for_own_path(&mut self, peer: PeerId) {
+        let path = self.node.path(peer).await.ok().flatten();
+        let links = self.node.connections().await.map(|all| all.connections).unwrap_or_default();
+        let link = links.iter().filter(|link| link.peer == Some(peer)).find_map(|link| link.rtt_us);
+        let is_alive = |known: &Peer| known.id == peer && !known.is_self && known.state == PeerState::Alive;
+        let assumed = self.directory.peers.iter().any(is_alive).then_some(UNKNOWN_RTT);
+        let measured = path.and_then(|path| path.rtt_us).max(link).map(Duration::from_micros);
+        self.timing.allow_for(measured.or(assumed).unwrap_or_default());
+    }
+
+    /// Allows for the requests to a destination node, and for the source's probes to it.
+    async fn allow_for_destination(&mut self, peer: PeerId) {
+        if !self.timed_peers.insert(peer) {
+            return;
+        }
+        self.allow_for_own_path(peer).await;
+        let own = self.directory.nodes.first().map(|own| own.node.id);
+        if own.is_some_and(|own| ![peer, self.source.node.id].contains(&own))
+            && let Ok(path) = self.ask_source(DescribePath { peer }, Duration::ZERO).await
+        {
+            self.timing.allow_for(path.rtt_us.map_or(UNKNOWN_RTT, Duration::from_micros));
+        }
     }
 
     async fn is_service_address(&self, address: IpAddr) -> bool {
@@ -225,7 +272,7 @@ impl Trace<'_> {
 
     /// Returns the address, and whether it is a cluster IP.
     async fn resolve(&mut self, name: DnsName, pod: Option<IpAddr>, ipv6: bool) -> Result<(IpAddr, bool), Abort> {
-        let wait = self.limit / DNS_SHARE;
+        let wait = self.timing.dns();
         let request = resolve_request(name, &self.source, ipv6, wait);
         let resolved = self.ask_source(request, wait).await.map_err(at(Stage::Dns))?;
         let mut step = on_node(resolved.step, &self.source.node.nickname);
@@ -357,7 +404,10 @@ impl Trace<'_> {
         let peer = peer.filter(|peer| *peer != self.source.node.id);
         let arriving = Flow { protocol, client: scout.last.source, server: scout.last.destination };
         let watch = match peer {
-            Some(peer) => Some(self.open_watch(peer, arriving).await),
+            Some(peer) => {
+                self.allow_for_destination(peer).await;
+                Some(self.open_watch(peer, arriving).await)
+            }
             None => None,
         };
         evidence.is_watched = matches!(watch, Some(Ok(_)));
@@ -387,7 +437,7 @@ impl Trace<'_> {
         protocol: Protocol,
         server: SocketAddr,
     ) -> Result<(OpenSession, Source), Abort> {
-        let request = OpenSource { pod, protocol, server, lifetime_ms: milliseconds(self.remaining()) };
+        let request = OpenSource { pod, protocol, server, lifetime_ms: milliseconds(self.timing.lifetime()) };
         let opened = match pod.and(self.outsider) {
             Some(_) => self.ask_source(OpenOutside(request), Duration::ZERO).await?,
             None => self.ask_source(request, Duration::ZERO).await?,
@@ -401,7 +451,7 @@ impl Trace<'_> {
     }
 
     async fn send(&self, session: &OpenSession, probe: Probe) -> Result<Observation, Abort> {
-        let wait = self.limit / REPLY_SHARE;
+        let wait = self.timing.reply();
         self.ask_source(Observe { session: session.id, probe: Some(probe), wait_ms: milliseconds(wait) }, wait).await
     }
 
@@ -409,8 +459,8 @@ impl Trace<'_> {
         if let Some(error) = self.refusals.get(&peer) {
             return Err(error.clone());
         }
-        let request = OpenWatch { flow, lifetime_ms: milliseconds(self.remaining()) };
-        let id = self.call(peer, request, self.timeout(Duration::ZERO)).await;
+        let request = OpenWatch { flow, lifetime_ms: milliseconds(self.timing.remaining()) };
+        let id = self.call(peer, request, self.timing.call(Duration::ZERO)).await;
         self.refusals.extend(id.as_ref().err().map(|error| (peer, error.clone())));
         Ok(OpenSession { node: self.node.clone(), peer, id: id? })
     }
@@ -419,7 +469,7 @@ impl Trace<'_> {
     /// still take seconds.
     async fn collect(&self, watch: &Result<OpenSession, RpcError>) -> Result<Observation, RpcError> {
         let watch = watch.as_ref().map_err(Clone::clone)?;
-        self.call(watch.peer, Observe { session: watch.id, probe: None, wait_ms: 0 }, self.remaining()).await
+        self.call(watch.peer, Observe { session: watch.id, probe: None, wait_ms: 0 }, self.timing.slow_call()).await
     }
 
     /// `wait` is how long the request itself is expected to take.
@@ -427,9 +477,9 @@ impl Trace<'_> {
     where
         M: Method<Request = M, Response: Remedies>,
     {
-        self.call(self.source.node.id, request, self.timeout(wait)).await.map_err(|error| {
+        self.call(self.source.node.id, request, self.timing.call(wait)).await.map_err(|error| {
             let node = &self.source.node.nickname;
-            Abort::Step(Box::new(match self.remaining() {
+            Abort::Step(Box::new(match self.timing.remaining() {
                 Duration::ZERO => {
                     Step::ok(Stage::Source, node, "the time limit expired; raise --timeout").unknown(Cause::Other)
                 }
@@ -447,14 +497,6 @@ impl Trace<'_> {
             response.discard_remedies();
         }
         Ok(response)
-    }
-
-    fn timeout(&self, wait: Duration) -> Duration {
-        (wait + self.limit / CALL_SHARE).min(self.remaining())
-    }
-
-    fn remaining(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
     }
 }
 

@@ -80,7 +80,19 @@ impl Flow {
     pub(super) fn encode(&self, ttl: u8, size: u16) -> Option<Vec<u8>> {
         let mut payload = self.payload().to_vec();
         payload.resize(payload.len() + usize::from(size.saturating_sub(self.min_size())), 0);
-        self.encode_with(ttl, &payload)
+        self.encode_with(ttl, 1, &payload)
+    }
+
+    /// An ICMP echo request with this sequence number. `None` in a flow of another protocol.
+    pub(super) fn encode_echo(&self, ttl: u8, number: u16) -> Option<Vec<u8>> {
+        self.encode_with(ttl, number, &[]).filter(|_| self.protocol == Protocol::Icmp)
+    }
+
+    /// The sequence number, if these are the headers of an echo reply to the client.
+    pub(super) fn echo_reply(&self, network: &[u8], transport: &[u8]) -> Option<u16> {
+        Header::parse(network, transport).filter(|it| it.kind == Kind::EchoReply && it.is_reply_of(self))?;
+        let &[.., high, low] = transport.first_chunk::<{ SHORT_HEADER as usize }>()?;
+        Some(u16::from_be_bytes([high, low]))
     }
 
     /// A PTR query for the server's own address. A cluster's DNS server answers it without its upstream servers.
@@ -99,10 +111,10 @@ impl Flow {
             query.extend(label.as_bytes());
         }
         query.extend(ROOT_PTR_IN);
-        self.encode_with(ttl, &query)
+        self.encode_with(ttl, 1, &query)
     }
 
-    fn encode_with(&self, ttl: u8, payload: &[u8]) -> Option<Vec<u8>> {
+    fn encode_with(&self, ttl: u8, echo_number: u16, payload: &[u8]) -> Option<Vec<u8>> {
         let ip = match (self.client.ip(), self.server.ip()) {
             (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), ttl),
             (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), ttl),
@@ -110,8 +122,10 @@ impl Flow {
         };
         let (from, to, mut bytes) = (self.client.port(), self.server.port(), Vec::new());
         let written = match self.protocol {
-            Protocol::Icmp if self.client.is_ipv4() => ip.icmpv4_echo_request(from, 1).write(&mut bytes, payload),
-            Protocol::Icmp => ip.icmpv6_echo_request(from, 1).write(&mut bytes, payload),
+            Protocol::Icmp if self.client.is_ipv4() => {
+                ip.icmpv4_echo_request(from, echo_number).write(&mut bytes, payload)
+            }
+            Protocol::Icmp => ip.icmpv6_echo_request(from, echo_number).write(&mut bytes, payload),
             Protocol::Tcp => ip.tcp(from, to, SEQUENCE, WINDOW).syn().write(&mut bytes, payload),
             Protocol::Udp => ip.udp(from, to).write(&mut bytes, payload),
         };

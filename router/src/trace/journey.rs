@@ -120,13 +120,24 @@ impl Recorder {
     }
 }
 
+/// The sequence number of an echo reply to `flow` that has made its way through this node.
+pub(super) fn echo_reply(flow: &Flow, event: &TraceEvent) -> Option<u16> {
+    // Kernels differ in which event of a chain without rules carries the headers.
+    let (TraceRecord::Selected(checkpoint) | TraceRecord::Passed(checkpoint)) = &event.record else { return None };
+    let has_passed = matches!(checkpoint, Checkpoint::After(Hook::Input | Hook::Postrouting));
+    flow.echo_reply(&event.network_header, &event.transport_header).filter(|_| has_passed)
+}
+
 /// For fuzzing: records a netlink datagram from the table `own`, for a TCP probe from 10.32.0.2:61000. Returns whether it
 /// held the probe.
 #[must_use]
 pub fn replay_trace_events(datagram: &[u8]) -> bool {
     let (client, server) = (([10, 32, 0, 2], 61_000).into(), ([10, 40, 0, 2], 80).into());
     let mut recorder = Recorder::new(Flow { protocol: Protocol::Tcp, client, server }, 0);
-    decoders::trace_events(datagram, "own").iter().for_each(|event| recorder.record(event));
+    for event in decoders::trace_events(datagram, "own") {
+        recorder.record(&event);
+        echo_reply(&recorder.flow, &event);
+    }
     recorder.request().is_some()
 }
 

@@ -8,6 +8,7 @@
 //! - [`journey`]: kernel events, reduced to one packet's path through one node (sans-I/O)
 //! - [`session`], [`fault`], [`kube_proxy`]: one node's tracer, and why that node dropped a packet
 //! - [`outside`]: probes in the name of a machine outside the mesh
+//! - [`timing`]: the time limit, and how a slow path extends it
 //! - [`verdict`]: the steps of the report (sans-I/O)
 
 mod agent;
@@ -21,6 +22,7 @@ mod lookup;
 mod outside;
 mod protocol;
 mod session;
+mod timing;
 mod verdict;
 
 pub(crate) use agent::Agent;

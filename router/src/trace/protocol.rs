@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::flow::{Flow, Header};
 use crate::health::packet::Protocol;
+use crate::loss::Loss;
 use crate::rpc::{Access, Method};
 
 /// What the names of these methods start with.
@@ -33,6 +34,7 @@ methods! {
     DescribeAnnouncement = "trace.announcement" -> TraceStep;
     OpenWatch = "trace.watch" -> SessionId;
     Observe = "trace.observe" -> Observation;
+    MeasureLoss = "trace.loss" -> Option<Loss>;
     Close = "trace.close" -> ();
     DescribePath = "trace.path" -> PathFacts;
     DescribeRoute = "trace.route" -> Option<RouteFacts>;
@@ -119,6 +121,14 @@ pub(super) struct Probe {
     /// Sends a DNS query for the server's own name instead of a packet of `size` bytes.
     #[serde(default)]
     pub(super) is_reverse_query: bool,
+}
+
+/// Sends a series of echo requests in an ICMP session. The response is `None` if none is answered.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct MeasureLoss {
+    pub(super) session: SessionId,
+    /// The longest wait for the replies to one sample.
+    pub(super) wait_ms: u32,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -226,6 +236,10 @@ impl Remedies for SessionId {
 }
 
 impl Remedies for Option<RouteFacts> {
+    fn discard_remedies(&mut self) {}
+}
+
+impl Remedies for Option<Loss> {
     fn discard_remedies(&mut self) {}
 }
 

@@ -14,11 +14,12 @@ use meshwork_sys::{Error, Result, sysctl};
 
 use super::fault::{self, Circumstances};
 use super::flow::{Flow, Kind};
-use super::journey::{Journey, Recorder};
+use super::journey::{Journey, Recorder, echo_reply};
 use super::protocol::{End, Leg, Observation, Probe};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::firewall::{Culprit, Hook, Interface, Transit};
 use crate::health::packet::{Packet, Phase, Protocol};
+use crate::loss::Echo;
 use crate::service_proxy::kube_proxy::IPVS_LINK;
 
 const TABLE_NAME: &str = "meshwork-trace";
@@ -56,7 +57,7 @@ impl Session {
     pub(super) fn observe(&mut self, probe: Option<Probe>, wait: Duration) -> Result<Observation> {
         self.drain()?;
         if let Some(probe) = probe {
-            self.send(probe)?;
+            self.send_probe(probe)?;
         }
         let (deadline, is_scout) = (Instant::now() + wait, probe.is_some_and(|probe| probe.is_scout));
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
@@ -88,7 +89,7 @@ impl Session {
         Ok(())
     }
 
-    fn send(&mut self, Probe { size, is_scout, is_reverse_query }: Probe) -> Result<()> {
+    fn send_probe(&mut self, Probe { size, is_scout, is_reverse_query }: Probe) -> Result<()> {
         let invalid = |reason| Error::invalid("probe to", self.flow.server.to_string(), reason);
         let injector = self.injector.as_ref().ok_or_else(|| invalid("this session only observes"))?;
         let is_forwarded = injector.is_on_link();
@@ -154,6 +155,22 @@ impl Session {
             end => end,
         };
         Leg { first: journey.first, last: journey.last, met_policy: journey.met_policy, end }
+    }
+}
+
+impl Echo for Session {
+    type Error = Error;
+
+    fn send(&mut self, number: u16) -> Result<()> {
+        let Some((injector, packet)) = self.injector.as_ref().zip(self.flow.encode_echo(TTL, number)) else {
+            return Err(Error::invalid("probe to", self.flow.server.to_string(), "this session does not send pings"));
+        };
+        injector.send(&packet, self.flow.server.ip())
+    }
+
+    /// The kernel sends each event in a datagram of its own.
+    fn receive(&mut self, timeout: Duration) -> Result<Option<u16>> {
+        Ok(self.tracer.events(timeout)?.iter().find_map(|event| echo_reply(&self.flow, event)))
     }
 }
 

@@ -28,13 +28,18 @@ use crate::connectivity::{Client, ClusterTarget, PairTarget, Participant};
 use crate::node::NodeGone;
 use crate::rpc::{Access, Caller, Method, RpcError};
 
-/// Covers the lease and the policy gate, or gossip and four rounds of a client.
+/// Covers gossip and the rounds of a client on the slowest path.
+const PAIR_TIMEOUT: Duration = Duration::from_secs(90);
+/// Covers the lease and the policy gate, or two rounds.
 const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const QUICK_STEP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Gossip gets 6 s to deliver the destination's server and service.
-const GOSSIP_POLLS: u32 = 60;
+/// Gossip gets this long, and two round trips, to deliver the destination's server and service.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(6);
 const GOSSIP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Allowed for on the way to the cluster's API server and DNS pods, whose nodes are unknown.
+const CLUSTER_RTT: Duration = Duration::from_secs(2);
 
 /// Endpoints are pods of the responder's cluster, so a cluster with its own secret must not control them.
 pub(super) struct Step;
@@ -76,8 +81,11 @@ impl From<ApiError> for StepError {
 
 /// `POST /v1/connectivity`
 pub(super) async fn forward(State(services): State<Services>, Body(request): Body<TestRequest>) -> Reply<TestResponse> {
-    let is_quick = matches!(request.action, Action::Renew | Action::Remove);
-    let timeout = if is_quick { QUICK_STEP_TIMEOUT } else { SLOW_STEP_TIMEOUT };
+    let timeout = match request.action {
+        Action::Renew | Action::Remove => QUICK_STEP_TIMEOUT,
+        Action::Create | Action::CheckCluster => SLOW_STEP_TIMEOUT,
+        Action::CheckPair { .. } => PAIR_TIMEOUT,
+    };
     Ok(Json(match services.node.call::<Step>(request.node, request, timeout).await {
         Err(error @ RpcError::Unsupported { .. }) => TestResponse::Outdated { reason: error.to_string() },
         Err(error @ RpcError::Forbidden { .. }) => TestResponse::Forbidden { reason: error.to_string() },
@@ -122,13 +130,17 @@ async fn check_pair(
         return unchecked(check, Verdict::Skipped, "the source node accepts no secret of the destination's cluster");
     }
     let permitted = node.unencrypted_paths(participant.node).await?;
-    let Some(server) = server else {
+    // There is no path to this node itself.
+    let path = node.path(participant.node).await?;
+    let rtt = path.map_or(Some(Duration::ZERO), |path| path.rtt_us.map(Duration::from_micros));
+    let ping_node = async || {
         let overlay = node.node_pods([participant.node].into()).await?.into_iter().flat_map(|node| node.overlay);
         let overlay: Vec<IpAddr> = overlay.collect();
-        return with_client(endpoints, move |client| client.check_node(&overlay, permitted)).await;
+        with_client(endpoints, rtt, move |client| client.check_node(&overlay, permitted)).await
     };
+    let Some(server) = server else { return ping_node().await };
     let (name, mut is_known, mut service) = (participant.server(), false, Vec::new());
-    for _ in 0..GOSSIP_POLLS {
+    for _ in 0..(GOSSIP_TIMEOUT + rtt.unwrap_or_default() * 2).as_millis() / GOSSIP_POLL_INTERVAL.as_millis() {
         let pods = node.node_pods([participant.node].into()).await?.into_iter().flat_map(|node| node.pods);
         is_known = pods
             .filter(|pod| pod.pod.namespace == TEST_NAMESPACE && pod.pod.name == name)
@@ -143,10 +155,14 @@ async fn check_pair(
     }
     if !is_known {
         let cause = "the source node has not learned the destination's endpoint by gossip; see `meshctl connections`";
-        return unchecked(Check::PodToPod, Verdict::Failed, cause);
+        // Packet loss delays gossip too, and pings measure it without the endpoint.
+        let mut results = ping_node().await?;
+        results.retain(|result| result.verdict == Verdict::Failed);
+        results.push(CheckResult::new(Check::PodToPod, None, Verdict::Failed, cause));
+        return Ok(results);
     }
-    with_client(endpoints, move |client| client.check_pair(&PairTarget { participant, server, service }, permitted))
-        .await
+    let target = PairTarget { participant, server, service };
+    with_client(endpoints, rtt, move |client| client.check_pair(&target, permitted)).await
 }
 
 async fn check_cluster(services: &Services, endpoints: &Endpoints) -> Result<Vec<CheckResult>, StepError> {
@@ -170,16 +186,18 @@ async fn check_cluster(services: &Services, endpoints: &Endpoints) -> Result<Vec
         dns_may_be_isolated: !dns_service.is_taken && endpoints.has_other_policies(),
         dns_service: dns_service.addresses.into_iter().collect(),
     };
-    with_client(endpoints, move |client| client.check_cluster(&cluster)).await
+    with_client(endpoints, Some(CLUSTER_RTT), move |client| client.check_cluster(&cluster)).await
 }
 
 /// Runs checks on a thread of their own. The runtime would wait for a blocking task at shutdown.
 async fn with_client(
     endpoints: &Endpoints,
+    rtt: Option<Duration>,
     checks: impl FnOnce(&mut Client) -> std::io::Result<Vec<CheckResult>> + Send + 'static,
 ) -> Result<Vec<CheckResult>, StepError> {
     let (mut client, (reply, results)) = (endpoints.client().ok_or(StepError::Busy)?, oneshot::channel());
     thread::Builder::new().name("test-client".to_owned()).spawn(move || {
+        client.allow_for(rtt);
         let results = checks(&mut client);
         // The next request may follow the reply at once.
         drop(client);

@@ -21,6 +21,7 @@ mod fabric;
 mod faults;
 mod join_work;
 mod links;
+mod loss;
 mod nat;
 mod netcheck;
 mod partition;

@@ -1,0 +1,123 @@
+//! `meshctl trace` and `meshctl connectivity test` on lossy and on slow links.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use meshwork_api::model::Paths;
+use meshwork_api::trace::{TraceCause, TraceReport, TraceStatus, TraceVerdict};
+use meshwork_lab::{Host, Lab, Link, Pod, figure};
+use serde_json::Value;
+
+use crate::support::{wait_for_ping, wait_until};
+
+/// Two hosts with the pods `web` and `db`, the second of which listens on port 80.
+fn mesh(name: &str) -> (Lab, [Pod; 2], TcpListener) {
+    let lab = Lab::build(name).unwrap().hosts(2).up().unwrap();
+    let pods = [lab.host(1).pod("web").unwrap(), lab.host(2).pod("db").unwrap()];
+    let listener = pods[1].namespace().run(|| TcpListener::bind(("::", 80))).unwrap().unwrap();
+    wait_for_ping(&pods[0], &pods[1]);
+    wait_until("a trace to db", || lab.host(1).meshctl(&["trace", "web", "db"]).is_ok());
+    (lab, pods, listener)
+}
+
+/// Whether the command succeeded, and its JSON.
+fn run(host: &Host, line: &str) -> (bool, Value) {
+    let words = Vec::from_iter(line.split(' ').chain(["-o", "json"]));
+    let output = host.namespace().output(host.meshctl_line(&words)).unwrap();
+    (output.status.success(), serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}")))
+}
+
+fn trace(host: &Host, arguments: &str) -> TraceReport {
+    let (is_success, report) = run(host, &format!("trace {arguments}"));
+    let report: TraceReport = serde_json::from_value(report).unwrap();
+    assert_eq!(is_success, report.verdict == TraceVerdict::Reachable);
+    report
+}
+
+/// The figure in `40% packet loss …`.
+fn percent(detail: &str) -> Option<u32> {
+    detail.split_once("% packet loss")?.0.parse().ok()
+}
+
+#[track_caller]
+fn assert_clean(host: &Host, traces: &[&str]) {
+    for arguments in traces {
+        let report = trace(host, arguments);
+        let is_measured = report.steps.iter().any(|step| step.detail.contains("echoes answered"));
+        assert!(is_measured && report.steps.iter().all(|step| step.status == TraceStatus::Ok), "{report:#?}");
+    }
+    let (passed, report) = run(host, "connectivity test");
+    assert!(passed && report.to_string().contains("echoes answered"), "{report:#}");
+}
+
+/// `expected` is the percentage of round trips that fail. The tolerance is five standard deviations of 100 echoes.
+#[track_caller]
+fn assert_reported(host: &Host, traces: &[&str], between: &str, expected: u32) {
+    let is_near = |found: u32| found.abs_diff(expected) <= 25;
+    for arguments in traces {
+        let report = trace(host, arguments);
+        let last = report.steps.last().unwrap();
+        figure(format_args!("trace {arguments}: {}", last.detail));
+        assert_eq!(
+            (report.verdict, last.cause),
+            (TraceVerdict::Unreachable, Some(TraceCause::PacketLoss)),
+            "{report:#?}"
+        );
+        assert!(percent(&last.detail).is_some_and(is_near) && last.detail.ends_with(between), "{last:?}");
+    }
+    let (passed, report) = run(host, "connectivity test");
+    let failed = report["results"].as_array().unwrap().iter().filter(|row| row["verdict"] == "failed");
+    let figures = Vec::from_iter(failed.filter_map(|row| percent(row["detail"].as_str().unwrap())));
+    figure(format_args!("connectivity test: {figures:?}% loss"));
+    assert!(!passed && !figures.is_empty() && figures.into_iter().all(is_near), "{report:#}");
+}
+
+#[test]
+fn loss_is_reported_with_a_figure_and_a_place_and_a_clean_link_is_not() {
+    let (lab, _pods, _listener) = mesh("loss");
+    let (h1, traces) = (lab.host(1), ["web db", "web db:80 -6", "h1 h2"]);
+    assert_clean(h1, &traces);
+
+    let rule = "iifname meshwork0 numgen random mod 100 < 40 drop";
+    let table = format!("table inet lossy {{ chain c {{ type filter hook forward priority 0; {rule}; }}; }}");
+    lab.host(2).exec(["nft", &table]).unwrap();
+    // A trace that sees the rule drop its probe names the rule instead.
+    wait_until("loss behind h2", || {
+        let last = trace(h1, "web db:80").steps.pop().unwrap();
+        assert_eq!(last.status, TraceStatus::Failed, "{last:?}");
+        last.cause == Some(TraceCause::PacketLoss) && last.detail.ends_with("between pod lab/web and pod lab/db")
+    });
+    lab.host(2).exec(["nft", "delete table inet lossy"]).unwrap();
+    assert_clean(h1, &traces[..1]);
+
+    lab.link(2, &Link::default().loss(40.0)).unwrap();
+    assert_reported(h1, &traces, "between h1 and h2", 64);
+}
+
+/// The delay grows in steps, so that the nodes' own timers follow it.
+fn passes_with_a_round_trip_time_of(name: &str, steps_ms: &[u64]) {
+    let (lab, _pods, _listener) = mesh(name);
+    for &rtt in steps_ms {
+        lab.link(2, &Link::default().delay(Duration::from_millis(rtt / 2))).unwrap();
+        for host in lab.hosts() {
+            wait_until(&format!("a measured RTT of {rtt} ms"), || {
+                let _ =
+                    host.meshctl(&["ping", &format!("h{}", if host.number() == lab.host(1).number() { 2 } else { 1 })]);
+                let paths = host.get::<Paths>("/v1/paths").unwrap().paths;
+                paths.iter().any(|path| path.up && path.rtt_us >= Some(rtt * 600))
+            });
+        }
+    }
+    assert_clean(lab.host(1), &["web db:80"]);
+}
+
+#[test]
+fn a_round_trip_time_above_the_usual_timeouts_is_no_fault() {
+    passes_with_a_round_trip_time_of("lossslow", &[1000]);
+}
+
+#[test]
+#[ignore = "takes minutes: make test-long"]
+fn a_round_trip_time_of_four_seconds_is_no_fault() {
+    passes_with_a_round_trip_time_of("lossslower", &[1000, 2000, 4000]);
+}
