@@ -44,6 +44,8 @@ nativeRouting: false
 # docs/guides/subnet-routes.md. With routeKeepSource they see pod addresses, and need a route back.
 advertiseRoutes: []
 routeKeepSource: false
+# Advertisers with the same site name back each other up. By default these are the nodes of this cluster.
+routeSite: ""
 
 # Ranges that this cluster reaches only through members that advertise them: CIDR, CIDR@NODE or CIDR@cluster:NAME.
 acceptRoutes: []

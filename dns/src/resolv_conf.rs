@@ -61,6 +61,12 @@ impl ResolvConf {
         self.config.nameservers.iter().map(IpAddr::from).collect()
     }
 
+    /// The domains of the last `search` or `domain` line.
+    #[must_use]
+    pub fn search_domains(&self) -> Vec<String> {
+        self.config.get_last_search_or_domain().cloned().collect()
+    }
+
     /// Whether `options rotate` is set.
     #[must_use]
     pub const fn rotates(&self) -> bool {

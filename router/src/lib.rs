@@ -21,6 +21,7 @@
 
 pub mod api;
 mod bgp;
+mod bypass;
 mod compat;
 pub mod config;
 #[doc(hidden)]

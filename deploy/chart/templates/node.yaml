@@ -82,6 +82,7 @@ spec:
         {{- end }}
         {{- with .Values.advertiseRoutes }}
         - { name: MESHD_ADVERTISE_ROUTE, value: {{ join "," . | quote }} }
+        - { name: MESHD_ROUTE_SITE, value: {{ $.Values.routeSite | default "cluster" | quote }} }
         {{- end }}
         {{- with .Values.routeKeepSource }}
         - { name: MESHD_ROUTE_KEEP_SOURCE, value: {{ quote . }} }

@@ -8,6 +8,9 @@ pub(super) struct RouteArguments {
     /// Forward traffic from the mesh to this network, such as the host's VPC or LAN; repeatable
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     advertise_route: Vec<String>,
+    /// Name the site of the advertised networks; advertisers with the same name are a failover pair
+    #[arg(long, value_name = "NAME", requires = "advertise_route")]
+    route_site: Option<String>,
     /// Forward to advertised networks without source NAT
     #[arg(long, requires = "advertise_route")]
     route_keep_source: bool,
@@ -25,6 +28,9 @@ impl RouteArguments {
                 text += &format!("{key} = {}\n", serde_json::to_string(values)?);
             }
         }
+        if let Some(name) = &self.route_site {
+            text += &format!("route-site = {}\n", serde_json::to_string(name)?);
+        }
         Ok(if self.route_keep_source { text + "route-keep-source = true\n" } else { text })
     }
 }
@@ -37,11 +43,11 @@ mod tests {
 
     #[test]
     fn the_options_become_settings() {
-        let line =
-            "meshctl join --advertise-route 10.1.0.0/16,fd00::/64 --route-keep-source --accept-route 10.2.0.0/16@a\"b";
+        let line = "meshctl join --advertise-route 10.1.0.0/16,fd00::/64 --route-site hq --route-keep-source \
+                    --accept-route 10.2.0.0/16@a\"b";
         let Command::Join(join) = Cli::parse_from(line.split(' ')).command else { panic!("another command") };
         let expected = "advertise-route = [\"10.1.0.0/16\",\"fd00::/64\"]\naccept-route = [\"10.2.0.0/16@a\\\"b\"]\n\
-                        route-keep-source = true\n";
+                        route-site = \"hq\"\nroute-keep-source = true\n";
         assert_eq!(join.routes.settings().unwrap(), expected);
     }
 }

@@ -48,7 +48,7 @@ pub use ring_start::{RingStart, SeedName};
 pub(crate) use service_proxy::{ServiceProxyConfig, ServiceProxySettings};
 #[doc(hidden)]
 pub use subnet_routes::canonical_accept_rule;
-pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, SubnetSettings};
+pub(crate) use subnet_routes::{AcceptRule, Advertisers, MAX_ROUTE_ENTRIES, MAX_ROUTE_NAME_BYTES, SubnetSettings};
 pub(crate) use tcp_fallback::{MAX_TCP_ENDPOINTS, TcpConfig, TcpSettings};
 
 pub use crate::compat::config::*;

@@ -13,7 +13,10 @@ use super::{ConfigError, help};
 pub(crate) const MAX_ROUTE_ENTRIES: usize = 64;
 
 /// As for nicknames.
-const MAX_NAME_BYTES: usize = 253;
+pub(crate) const MAX_ROUTE_NAME_BYTES: usize = 253;
+
+/// The site name that stands for the node's cluster.
+const OWN_CLUSTER: &str = "cluster";
 
 /// Unspecified, loopback, link-local, multicast, reserved and IPv4-mapped addresses.
 const SPECIAL: [&str; 7] =
@@ -26,6 +29,10 @@ pub(crate) struct SubnetSettings {
     /// Forward traffic from the mesh to this network, such as the node's VPC or LAN; repeatable
     #[arg(long, env = "MESHD_ADVERTISE_ROUTE", value_name = "CIDR", value_delimiter = ',', value_parser = prefix)]
     pub(crate) advertise_route: Vec<IpNet>,
+
+    /// Name the site of the advertised networks; advertisers with the same name are a failover pair. `cluster` stands for this node's cluster
+    #[arg(long, env = "MESHD_ROUTE_SITE", value_name = "NAME", value_parser = site)]
+    pub(crate) route_site: Option<String>,
 
     /// Forward to advertised networks without source NAT; they then need a route to the pod range
     #[arg(long, env = "MESHD_ROUTE_KEEP_SOURCE", value_parser = BoolishValueParser::new())]
@@ -45,6 +52,11 @@ impl SubnetSettings {
             }
             None => Ok(()),
         }
+    }
+
+    /// The site name that a node of `cluster` publishes.
+    pub(crate) fn site_name(&self, cluster: &str) -> Option<String> {
+        self.route_site.clone().map(|name| if name == OWN_CLUSTER { format!("{OWN_CLUSTER}:{cluster}") } else { name })
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -76,8 +88,7 @@ impl AcceptRule {
         };
         let cluster = from.strip_prefix("cluster:");
         let name = cluster.unwrap_or(from);
-        let is_invalid = |letter: char| letter.is_whitespace() || letter.is_control() || letter == '@';
-        if name.is_empty() || name.len() > MAX_NAME_BYTES || name.contains(is_invalid) {
+        if !is_name(name) {
             return Err("expected a nickname, a peer ID or cluster:NAME after the @".to_owned());
         }
         let from = if cluster.is_some() { Advertisers::Cluster } else { Advertisers::Node };
@@ -93,6 +104,16 @@ impl fmt::Display for AcceptRule {
             Advertisers::Cluster(name) => write!(f, "{}@cluster:{name}", self.range),
         }
     }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_invalid = |letter: char| letter.is_whitespace() || letter.is_control() || letter == '@';
+    (1..=MAX_ROUTE_NAME_BYTES).contains(&text.len()) && !text.contains(is_invalid)
+}
+
+fn site(text: &str) -> Result<String, String> {
+    let expected = || format!("expected a name of 1 to {MAX_ROUTE_NAME_BYTES} bytes without spaces or @");
+    is_name(text).then(|| text.to_owned()).ok_or_else(expected)
 }
 
 pub(super) fn prefix(text: &str) -> Result<IpNet, String> {
@@ -142,6 +163,16 @@ mod tests {
         ] {
             assert!(AcceptRule::parse(text).unwrap_err().contains(remedy), "{text}");
         }
+    }
+
+    #[test]
+    fn a_site_has_a_name_or_that_of_the_cluster() {
+        let name = |value: &str| {
+            let settings = meshwork_settings::from_toml::<Settings>(&format!("route-site = '{value}'")).ok()?;
+            settings.host.subnets.site_name("east")
+        };
+        assert_eq!(["office", "cluster"].map(|value| name(value).unwrap()), ["office", "cluster:east"]);
+        assert_eq!(["a b", &"a".repeat(254)].map(name), [None, None]);
     }
 
     #[test]

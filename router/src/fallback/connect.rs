@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use meshwork_wire::PeerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zeroize::Zeroizing;
 
 use super::error::TcpError;
 use super::handshake::{Authenticated, Handshaker, Identified, TlsClient};
+use crate::bypass;
 use crate::config::{DEFAULT_PORT, Proxy, Target};
 
 /// For one address up to the end of the TLS handshake, and again for the proof of the secret.
@@ -123,13 +124,13 @@ pub(super) fn is_remote(address: IpAddr) -> bool {
 }
 
 async fn open(target: &Target, is_from_member: bool) -> io::Result<TcpStream> {
-    let addresses = lookup_host((target.host.as_str(), target.port)).await?;
+    let addresses = bypass::resolve(&target.host, target.port).await?.into_iter();
     let addresses = addresses.filter(|address| !is_from_member || is_remote(address.ip())).take(MAX_ADDRESSES);
     let mut attempts = JoinSet::new();
     for (turn, address) in (0..).zip(addresses) {
         attempts.spawn(async move {
             sleep(STAGGER * turn).await;
-            TcpStream::connect(address).await.map_err(|error| (turn, error))
+            bypass::connect(address).await.map_err(|error| (turn, error))
         });
     }
     first_success(attempts).await.map_err(|error| error.unwrap_or_else(|| io::Error::other("no usable address")))

@@ -23,6 +23,7 @@ use super::error::TcpError;
 use super::handshake::{Accepted, Authenticated, Handshaker};
 use super::planner::Key;
 use super::streams::{Stream, Streams};
+use crate::bypass;
 use crate::config::{Proxy, Target, TcpConfig};
 use crate::peering::control::ExchangeEvent;
 
@@ -181,6 +182,7 @@ impl Shared {
         loop {
             match bind(address) {
                 Ok(listener) => {
+                    bypass::exempt(&listener);
                     tracing::info!(%address, "listening for the TCP fallback");
                     self.report(Report::Listening(Ok(())));
                     return listener;

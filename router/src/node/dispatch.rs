@@ -36,7 +36,7 @@ use crate::peering::manager;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
-use crate::subnets::Advertisements;
+use crate::subnets::{Advertisements, RouteSites};
 
 impl Node {
     pub(super) fn handle_gossip_event(&mut self, now: Instant, event: Event) {
@@ -155,7 +155,7 @@ impl Node {
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             NativeRecords::ID => self.dirty.paths |= self.native.is_enabled(),
-            Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
+            Advertisements::ID | RouteSites::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
             PoolDefinitions::ID | PoolMembers::ID => self.dirty.paths |= self.pools.peer_changed(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),

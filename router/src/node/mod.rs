@@ -195,7 +195,7 @@ impl Node {
             (config.encryption != Encryption::Required).then(|| ProbeSocket::open(now, frame_sender)).transpose();
         let probes = probes.inspect_err(|error| tracing::error!(%error, "cannot open the probe socket; VXLAN is off"));
         let ports = MeshPorts { listen: parts.listen.port(), spread: parts.tunnel.source_ports() };
-        let subnets = Subnets::new(now, &mut mesh.writer(), settings.subnets.clone(), ports);
+        let subnets = Subnets::new(now, &mesh, settings.subnets.clone(), ports);
         let (read_underlay, networks) = (Underlay::reader(&config), subnets.networks());
         if let Err(error) = networks.refresh(&mut netlink) {
             tracing::warn!(%error, "failed to read the host's networks; accepted routes may cover them until the next read");
@@ -404,7 +404,7 @@ impl Node {
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
             let mut local = Vec::from_iter(self.local_prefixes(&view));
-            if let Some(traffic) = self.subnets.update(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
+            if let Some(traffic) = self.subnets.update(now, &mut self.mesh.writer(), |peer| self.io.tunnel.path(peer)) {
                 local.extend(&traffic.advertised);
                 self.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
                 self.io.kernel.set_subnet_traffic(traffic);

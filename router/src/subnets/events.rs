@@ -25,15 +25,22 @@ struct Recorded {
 
 impl RouteEvents {
     /// `up` has the paths to the advertisers that respond.
-    pub(super) fn update(&mut self, mesh: &Mesh, active: &BTreeMap<IpNet, PeerId>, up: &BTreeMap<PeerId, PathStatus>) {
+    pub(super) fn update(
+        &mut self,
+        mesh: &Mesh,
+        active: &BTreeMap<IpNet, PeerId>,
+        up: &BTreeMap<PeerId, PathStatus>,
+        has_withdrawn: impl Fn(IpNet, PeerId) -> bool,
+    ) {
         let record = |kind, prefix: &IpNet, reason: String| {
             tracing::info!(route = %prefix, reason, "subnet route changed");
             mesh.events().record(kind, &format!("route {prefix}"), &reason);
         };
         for (prefix, last) in self.last.iter_mut().filter(|(_, last)| last.is_up) {
             let cause = match (active.get(prefix) == Some(&last.peer), up.contains_key(&last.peer)) {
+                (_, true) if has_withdrawn(*prefix, last.peer) => "has withdrawn the route",
                 (true, true) => continue,
-                (false, true) => "is no longer an accepted advertiser",
+                (false, true) => "is no longer an accepted advertiser, or reaches only a part of the network",
                 (_, false) => "does not respond",
             };
             last.is_up = false;
@@ -41,7 +48,7 @@ impl RouteEvents {
             record(kind, prefix, format!("{} {cause}", mesh.label(last.peer)));
         }
         self.last.retain(|prefix, _| active.contains_key(prefix));
-        for (prefix, &peer) in active {
+        for (prefix, &peer) in active.iter().filter(|(prefix, peer)| !has_withdrawn(**prefix, **peer)) {
             let last = self.last.get(prefix);
             let Some(status) = up.get(&peer).filter(|_| last.is_none_or(|last| !last.is_up)) else { continue };
             let reason = match last.filter(|last| last.peer != peer) {

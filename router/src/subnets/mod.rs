@@ -1,15 +1,18 @@
 //! Subnet routes: the networks behind members.
 //!
-//! A node publishes what it advertises. Every other node decides by its own settings which advertisements to use ([`plan`])
+//! A node publishes what it advertises, for as long as it reaches it ([`reach`]). Every other node decides by its own settings which advertisements to use ([`plan`])
 //! and through which advertiser ([`selection`]). Failures are detected by the tunnel's probes, so failover does not depend
 //! on gossip or on the size of the mesh.
 
 mod events;
 pub(crate) mod fuzzing;
+mod gateway;
 mod networks;
 mod plan;
+mod reach;
 mod report;
 mod selection;
+mod sites;
 #[cfg(test)]
 mod tests;
 
@@ -27,12 +30,15 @@ use meshwork_wire::record::{Store, StoreId};
 use serde::{Deserialize, Serialize};
 
 use self::events::RouteEvents;
+use self::gateway::{Gateway, Reaches};
 pub(crate) use self::networks::HostNetworks;
 use self::plan::{Advertiser, Exclusion, ExclusionKind, Names, Plan};
 use self::report::Snapshot;
 use self::selection::{Health, Selection};
+pub(crate) use self::sites::RouteSites;
+use self::sites::{Site, SiteNames};
 use crate::config::{Config, MAX_ROUTE_ENTRIES, SubnetSettings};
-use crate::datapath::kernel::subnet_traffic::{MeshPorts, SubnetTraffic};
+use crate::datapath::kernel::subnet_traffic::{Exits, MeshPorts, SubnetTraffic};
 use crate::datapath::prefixes::subtract_all;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::runtime_files;
@@ -68,20 +74,41 @@ pub(crate) struct Advertisement {
     keeps_source: bool,
 }
 
-impl Advertisement {
+/// An advertiser's entries in both stores.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Published {
+    advertisement: Advertisement,
+    site: Site,
+}
+
+impl Published {
     fn of(mesh: &Mesh, node: PeerId) -> Option<Self> {
         let mut advertisement = mesh.gossip().get::<Advertisements>(node, &())?;
         advertisement.prefixes.truncate(MAX_ROUTE_ENTRIES);
-        Some(advertisement)
+        Some(Self { advertisement, site: Site::of(mesh, node) })
+    }
+
+    /// The advertised and the withdrawn prefixes.
+    fn prefixes(&self) -> BTreeSet<&IpNet> {
+        self.advertisement.prefixes.iter().chain(&self.site.prefixes).collect()
+    }
+
+    fn has_withdrawn(&self, route: IpNet) -> bool {
+        !self.advertisement.prefixes.iter().any(|prefix| prefix.contains(&route))
     }
 }
+
+type Advertised = BTreeMap<PeerId, Published>;
 
 pub(crate) struct Subnets {
     settings: SubnetSettings,
     ports: MeshPorts,
     networks: HostNetworks,
     /// The peers' advertisements. Empty unless this node accepts routes.
-    advertisements: BTreeMap<PeerId, Advertisement>,
+    advertisements: Advertised,
+    sites: SiteNames,
+    /// The state of this node's own networks, as last published.
+    reaches: Option<Reaches>,
     exclusions: Vec<Exclusion>,
     plan: Plan,
     selection: Selection,
@@ -99,26 +126,16 @@ pub(crate) struct Subnets {
 }
 
 impl Subnets {
-    /// Publishes the advertisement at once, because an incarnation's first state replaces the previous one.
-    pub(crate) fn new(
-        now: Instant,
-        mesh: &mut StoreWriter<'_, Self>,
-        settings: SubnetSettings,
-        ports: MeshPorts,
-    ) -> Self {
-        let own =
-            Advertisement { prefixes: settings.advertise_route.clone(), keeps_source: settings.route_keep_source };
-        if !own.prefixes.is_empty()
-            && let Err(error) = mesh.put::<Advertisements>(now, &(), &own)
-        {
-            tracing::error!(%error, "failed to publish this node's subnet routes");
-        }
+    pub(crate) fn new(now: Instant, mesh: &Mesh, settings: SubnetSettings, ports: MeshPorts) -> Self {
+        let gateway = Gateway::load(&settings.advertise_route, mesh.config().state_dir.join("subnets"));
         let file = runtime_files::beside(&mesh.config().socket, "routes");
         let inherited = (!settings.accept_route.is_empty()).then(|| runtime_files::read(&file, MAX_FILE_BYTES));
         let inherited: BTreeMap<IpNet, PeerId> = inherited.flatten().unwrap_or_default();
         Self {
-            networks: HostNetworks::new(&settings.accept_route),
+            networks: HostNetworks::new(&settings.accept_route, gateway),
             advertisements: BTreeMap::new(),
+            sites: SiteNames::default(),
+            reaches: None,
             exclusions: Vec::new(),
             plan: Plan::default(),
             selection: Selection::resume(inherited.clone()),
@@ -140,7 +157,8 @@ impl Subnets {
     }
 
     pub(crate) fn have_networks_changed(&self, config: &Config) -> bool {
-        self.settings.is_enabled() && self.exclusions != self.current_exclusions(config)
+        self.settings.is_enabled()
+            && (self.exclusions != self.current_exclusions(config) || self.reaches != Some(self.networks.reaches()))
     }
 
     /// Rereads a peer's advertisement. Returns whether [`Self::update`] is due.
@@ -148,7 +166,7 @@ impl Subnets {
         if self.settings.accept_route.is_empty() || peer == mesh.me() {
             return false;
         }
-        match Advertisement::of(mesh, peer) {
+        match Published::of(mesh, peer) {
             Some(new) => self.advertisements.insert(peer, new.clone()) != Some(new),
             None => self.advertisements.remove(&peer).is_some(),
         }
@@ -174,16 +192,22 @@ impl Subnets {
             || !self.responding(path).keys().eq(&self.up)
     }
 
-    /// Recomputes the routes. `None` if this node neither advertises nor accepts any.
+    /// Publishes and recomputes the routes. `None` if this node neither advertises nor accepts any. The first call must precede
+    /// all links, because an incarnation's first state replaces the previous one.
     pub(crate) fn update(
         &mut self,
         now: Instant,
-        mesh: &Mesh,
+        mesh: &mut StoreWriter<'_, Self>,
         path: impl Fn(PeerId) -> Option<PathStatus>,
     ) -> Option<SubnetTraffic> {
         if !self.settings.is_enabled() {
             return None;
         }
+        let reaches = self.networks.reaches();
+        if !reaches.is_empty() && self.reaches.as_ref() != Some(&reaches) {
+            self.publish(now, mesh, &reaches);
+        }
+        let mesh: &Mesh = mesh;
         self.resuming_until.take_if(|until| now >= *until);
         if !self.inherited.is_empty() && mesh.is_synced() {
             self.inherited.clear();
@@ -192,14 +216,23 @@ impl Subnets {
         self.plan = self.plan_for(mesh, &self.advertisements);
         let (before, up) = (self.selection.active().clone(), self.responding(path));
         self.up = up.keys().copied().collect();
-        let health = |peer| match (up.contains_key(&peer), mesh.is_alive(peer)) {
+        // The name of an advertiser that is gone stays for this pass, so that its routes look for a successor at its site.
+        self.sites.0.retain(|peer, _| !self.advertisements.contains_key(peer) && before.values().any(|it| it == peer));
+        self.sites.0.extend(self.advertisements.iter().filter_map(|(peer, it)| Some((*peer, it.site.name.clone()?))));
+        let published = |peer| self.advertisements.get(&peer);
+        let has_withdrawn = |route, peer| published(peer).is_some_and(|it| it.has_withdrawn(route));
+        let is_impaired =
+            |route, peer| published(peer).is_some_and(|it| it.site.impaired.iter().any(|net| net.contains(&route)));
+        let health = |route: IpNet, peer| match (up.contains_key(&peer), mesh.is_alive(peer)) {
+            _ if has_withdrawn(route, peer) => Health::Withdrawn,
+            (true, _) if is_impaired(route, peer) => Health::Impaired,
             (true, _) => Health::Up,
             (false, true) => Health::Alive,
             (false, false) => Health::Unreachable,
         };
-        self.selection.update(&self.plan.routes, health, self.resuming_until.is_none());
+        self.selection.update(&self.plan.routes, &self.sites, health, self.resuming_until.is_none());
         let active = self.selection.active();
-        self.events.update(mesh, active, &up);
+        self.events.update(mesh, active, &up, has_withdrawn);
         if *active != before
             && let Err(error) = runtime_files::replace(&self.file, active)
         {
@@ -207,13 +240,31 @@ impl Subnets {
         }
         let holes = plan::prefixes(&self.exclusions);
         let mesh_ranges = plan::prefixes(&mesh_ranges(mesh.config()));
+        let (advertised, exits) = (subtract_all(reachable(&reaches), &mesh_ranges), exits(&reaches, &mesh_ranges));
+        self.reaches = Some(reaches);
         Some(SubnetTraffic {
             accepted: subtract_all(self.settings.accept_route.iter().map(|rule| rule.range), &holes),
             routes: plan::carve(active, &holes),
-            advertised: subtract_all(self.settings.advertise_route.iter().copied(), &mesh_ranges),
+            configured: subtract_all(self.settings.advertise_route.iter().copied(), &mesh_ranges),
+            advertised,
+            exits,
             keeps_source: self.settings.route_keep_source,
             ports: self.ports.clone(),
         })
+    }
+
+    fn publish(&self, now: Instant, mesh: &mut StoreWriter<'_, Self>, reaches: &Reaches) {
+        let impaired = reaches.iter().filter(|(_, reach)| reach.outage.is_some()).map(|(prefix, _)| *prefix);
+        let site = Site {
+            name: self.settings.site_name(&mesh.config().cluster),
+            prefixes: reaches.keys().copied().collect(),
+            impaired: impaired.collect(),
+        };
+        let own =
+            Advertisement { prefixes: reachable(reaches).collect(), keeps_source: self.settings.route_keep_source };
+        if let Err(error) = mesh.put::<RouteSites>(now, &(), &site).and(mesh.put::<Advertisements>(now, &(), &own)) {
+            tracing::error!(%error, "failed to publish this node's subnet routes");
+        }
     }
 
     /// Removes the host addresses that would bypass `--accept-route`. Must follow [`Self::update`].
@@ -235,15 +286,17 @@ impl Subnets {
 
     /// Overlaps and routes without a working advertiser. `paths` lists the tunnel's active paths.
     pub(crate) fn faults(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> Vec<String> {
-        if self.settings.is_enabled() { self.snapshot(mesh, &self.plan).faults(&paths()) } else { Vec::new() }
+        if !self.settings.is_enabled() {
+            return Vec::new();
+        }
+        self.snapshot(mesh, &self.plan, &self.advertisements).faults(&paths())
     }
 
     /// `GET /v1/routes`. It reads gossip, because it also lists what a node that accepts nothing could accept.
     pub(crate) fn report(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> SubnetRoutes {
-        let advertisements =
-            mesh.active().filter_map(|peer| Some((peer.id, Advertisement::of(mesh, peer.id)?))).collect();
+        let advertisements = mesh.active().filter_map(|peer| Some((peer.id, Published::of(mesh, peer.id)?))).collect();
         let plan = self.plan_for(mesh, &advertisements);
-        self.snapshot(mesh, &plan).routes(&advertisements, self.faults(mesh, paths), self.events.failovers())
+        self.snapshot(mesh, &plan, &advertisements).routes(self.faults(mesh, paths), self.events.failovers())
     }
 
     /// The report for metrics. `None` while the feature is off.
@@ -251,9 +304,10 @@ impl Subnets {
         self.settings.is_enabled().then(|| self.report(mesh, paths))
     }
 
-    fn snapshot<'a>(&'a self, mesh: &'a Mesh, plan: &'a Plan) -> Snapshot<'a> {
-        let Self { settings, exclusions, selection, up, refused_hosts, .. } = self;
-        Snapshot { mesh, settings, exclusions, plan, selection, up, refused_hosts }
+    fn snapshot<'a>(&'a self, mesh: &'a Mesh, plan: &'a Plan, advertisements: &'a Advertised) -> Snapshot<'a> {
+        let Self { settings, exclusions, selection, up, refused_hosts, sites, .. } = self;
+        let reaches = self.reaches.as_ref();
+        Snapshot { mesh, settings, exclusions, plan, advertisements, sites, reaches, selection, up, refused_hosts }
     }
 
     fn responding(&self, path: impl Fn(PeerId) -> Option<PathStatus>) -> BTreeMap<PeerId, PathStatus> {
@@ -261,10 +315,10 @@ impl Subnets {
         paths.filter(|path| path.state == PathState::Established).map(|path| (path.peer, path)).collect()
     }
 
-    fn plan_for(&self, mesh: &Mesh, advertisements: &BTreeMap<PeerId, Advertisement>) -> Plan {
+    fn plan_for(&self, mesh: &Mesh, advertisements: &Advertised) -> Plan {
         let is_known = |peer: &PeerId| mesh.record(*peer).is_some() && advertisements.contains_key(peer);
         let known = advertisements.iter().filter(|(peer, _)| is_known(peer));
-        let current = known.flat_map(|(peer, advertisement)| advertisement.prefixes.iter().map(move |net| (net, peer)));
+        let current = known.flat_map(|(peer, published)| published.prefixes().into_iter().map(move |net| (net, peer)));
         let inherited = self.inherited.iter().filter(|(_, peer)| !is_known(peer));
         let all = inherited.chain(current).filter(|(_, peer)| mesh.is_active(**peer) && !mesh.trust().refuses(**peer));
         Plan::new(&self.settings.accept_route, &self.exclusions, all.map(|(net, peer)| (advertiser(mesh, *peer), *net)))
@@ -278,6 +332,20 @@ impl Subnets {
             .chain(own.chain(networks).map(|(prefix, kind)| Exclusion { prefix, kind }))
             .collect()
     }
+}
+
+fn reachable(reaches: &Reaches) -> impl Iterator<Item = IpNet> {
+    reaches.iter().filter(|(_, reach)| !reach.is_withdrawn).map(|(prefix, _)| *prefix)
+}
+
+fn exits(reaches: &Reaches, mesh_ranges: &[IpNet]) -> Exits {
+    let mut permitted = BTreeMap::<String, Vec<IpNet>>::new();
+    for (interface, prefix) in reaches.values().flat_map(|reach| &reach.exits) {
+        permitted.entry(interface.clone()).or_default().push(*prefix);
+    }
+    permitted.values_mut().for_each(|prefixes| *prefixes = IpNet::aggregate(prefixes));
+    let guarded = reaches.values().flat_map(|reach| reach.guarded.iter().copied());
+    Exits { guarded: subtract_all(guarded, mesh_ranges), permitted }
 }
 
 /// The pod and Service ranges.

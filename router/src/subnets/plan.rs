@@ -81,6 +81,20 @@ pub(super) fn permits_host(
         || exclusions.iter().any(|exclusion| exclusion.prefix.contains(&address))
 }
 
+/// Whether this node's own rules declare the advertisers a pair, by naming each of them for exactly this route.
+pub(super) fn names_pair<'a>(
+    rules: &[AcceptRule],
+    route: IpNet,
+    advertisers: impl IntoIterator<Item = Advertiser<'a>>,
+) -> bool {
+    let naming = || rules.iter().filter(|rule| rule.range == route && matches!(rule.from, Advertisers::Node(_)));
+    // Two nodes with one nickname match the same rule, which declares nothing.
+    let mut used = BTreeSet::new();
+    advertisers
+        .into_iter()
+        .all(|peer| naming().position(|rule| peer.matches(&rule.from)).is_some_and(|at| used.insert(at)))
+}
+
 /// Why an advertisement is not used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {

@@ -8,9 +8,12 @@ use meshwork_api::model::{API_VERSION, AdvertiserState, RouteAdvertiser, RouteSt
 use meshwork_tunnel::{PathState, PathStatus};
 use meshwork_wire::PeerId;
 
-use super::Advertisement;
+use super::gateway::Reaches;
 use super::plan::{self, Exclusion, ExclusionKind, Plan, Rejection};
+use super::reach::Reach;
 use super::selection::Selection;
+use super::sites::SiteNames;
+use super::{Advertised, advertiser};
 use crate::config::SubnetSettings;
 use crate::datapath::prefixes::{intersects, subtract};
 use crate::membership::Mesh;
@@ -24,29 +27,29 @@ pub(super) struct Snapshot<'a> {
     pub(super) settings: &'a SubnetSettings,
     pub(super) exclusions: &'a [Exclusion],
     pub(super) plan: &'a Plan,
+    pub(super) advertisements: &'a Advertised,
+    pub(super) sites: &'a SiteNames,
+    pub(super) reaches: Option<&'a Reaches>,
     pub(super) selection: &'a Selection,
     pub(super) up: &'a BTreeSet<PeerId>,
     pub(super) refused_hosts: &'a [(PeerId, IpAddr)],
 }
 
 impl Snapshot<'_> {
-    pub(super) fn routes(
-        &self,
-        advertisements: &BTreeMap<PeerId, Advertisement>,
-        problems: Vec<String>,
-        failovers: u64,
-    ) -> SubnetRoutes {
+    pub(super) fn routes(&self, problems: Vec<String>, failovers: u64) -> SubnetRoutes {
         let mut routes = BTreeMap::<IpNet, Vec<RouteAdvertiser>>::new();
         let mut add = |prefix: IpNet, peer: PeerId, (state, reason): (AdvertiserState, String)| {
             let keeps_source = match state {
                 AdvertiserState::Local => self.settings.route_keep_source,
-                _ => advertisements.get(&peer).is_some_and(|advertisement| advertisement.keeps_source),
+                _ => self.advertisements.get(&peer).is_some_and(|it| it.advertisement.keeps_source),
             };
             let (cluster, peer) = (self.mesh.cluster_of(peer).to_owned(), self.mesh.peer_name(peer));
             routes.entry(prefix).or_default().push(RouteAdvertiser { peer, cluster, state, keeps_source, reason });
         };
         for prefix in BTreeSet::from_iter(&self.settings.advertise_route) {
-            add(*prefix, self.mesh.me(), (AdvertiserState::Local, String::new()));
+            let outage = self.reach(*prefix).and_then(|reach| reach.outage.as_ref());
+            let reason = outage.map(|(part, cause)| format!("{part} is unreachable: {cause}"));
+            add(*prefix, self.mesh.me(), (AdvertiserState::Local, reason.unwrap_or_default()));
         }
         for (prefix, peers) in &self.plan.routes {
             peers.iter().for_each(|peer| add(*prefix, *peer, self.state_of(*prefix, *peer)));
@@ -59,8 +62,9 @@ impl Snapshot<'_> {
         let route = |(prefix, advertisers): (IpNet, Vec<RouteAdvertiser>)| {
             let active = self.selection.active().get(&prefix);
             let state = match active {
-                Some(peer) if self.up.contains(peer) => RouteState::Up,
+                Some(peer) if self.up.contains(peer) && !self.has_withdrawn(prefix, *peer) => RouteState::Up,
                 Some(_) => RouteState::Down,
+                None if self.reach(prefix).is_some_and(|reach| reach.is_withdrawn) => RouteState::Down,
                 None if self.settings.advertise_route.contains(&prefix) => RouteState::Advertised,
                 None => RouteState::Unused,
             };
@@ -76,12 +80,25 @@ impl Snapshot<'_> {
         }
     }
 
+    fn reach(&self, prefix: IpNet) -> Option<&Reach> {
+        self.reaches?.get(&prefix)
+    }
+
+    fn has_withdrawn(&self, route: IpNet, peer: PeerId) -> bool {
+        self.advertisements.get(&peer).is_some_and(|published| published.has_withdrawn(route))
+    }
+
     fn state_of(&self, prefix: IpNet, peer: PeerId) -> (AdvertiserState, String) {
         let is_monitored = self.selection.monitored().contains(&peer);
         let responds = if is_monitored { self.up.contains(&peer) } else { self.mesh.is_alive(peer) };
+        let active = self.selection.active().get(&prefix);
         if !responds {
             (AdvertiserState::Unreachable, "it does not respond; see `meshctl paths`".to_owned())
-        } else if self.selection.active().get(&prefix) == Some(&peer) {
+        } else if self.has_withdrawn(prefix, peer) {
+            (AdvertiserState::Unreachable, "it has withdrawn the route; see `meshctl status` there".to_owned())
+        } else if active.is_some_and(|active| self.sites.differ(*active, peer)) {
+            (AdvertiserState::Unused, "it is at another site than the active advertiser".to_owned())
+        } else if active == Some(&peer) {
             (AdvertiserState::Active, String::new())
         } else {
             (AdvertiserState::Standby, String::new())
@@ -89,8 +106,10 @@ impl Snapshot<'_> {
     }
 
     pub(super) fn faults(&self, paths: &[PathStatus]) -> Vec<String> {
-        let mut faults = Vec::from_iter(self.missing().take(MAX_FAULTS));
+        let mut faults = Vec::from_iter(self.outages().take(MAX_FAULTS));
+        faults.extend(self.missing().take(MAX_FAULTS));
         faults.extend(self.down().take(MAX_FAULTS));
+        faults.extend(self.unpaired().take(MAX_FAULTS));
         faults.extend(self.own_overlaps().take(MAX_FAULTS));
         faults.extend(self.excluded().take(MAX_FAULTS));
         faults.extend(self.plan.nested().take(MAX_FAULTS).map(|(inner, outer)| {
@@ -126,12 +145,52 @@ impl Snapshot<'_> {
     }
 
     fn down(&self) -> impl Iterator<Item = String> {
-        self.selection.active().iter().filter(|(_, peer)| !self.up.contains(*peer)).map(|(prefix, peer)| {
-            format!(
-                "subnet route {prefix} is down: {} does not respond and no standby does; restore it, or advertise the \
-                 route on another node",
-                self.mesh.label(*peer)
-            )
+        self.selection.active().iter().filter_map(|(prefix, peer)| {
+            let cause = match self.up.contains(peer) {
+                false => "does not respond and no standby does; restore it",
+                true if self.has_withdrawn(*prefix, *peer) => {
+                    "has lost its link to that network, and no standby has one; see `meshctl status` there"
+                }
+                true => return None,
+            };
+            let name = self.mesh.label(*peer);
+            Some(format!("subnet route {prefix} is down: {name} {cause}, or advertise the route on another node"))
+        })
+    }
+
+    /// This node's own networks that it cannot reach.
+    fn outages(&self) -> impl Iterator<Item = String> {
+        self.reaches.into_iter().flatten().filter_map(|(prefix, reach)| {
+            let (part, cause) = reach.outage.as_ref()?;
+            let state = if reach.is_withdrawn { "is withdrawn" } else { "is partly down" };
+            Some(format!(
+                "the advertised route {prefix} {state}: {cause}, so packets to {part} are dropped; restore the link or route, \
+                 or if the network has moved, run `ip route add {part} via ROUTER` or change --advertise-route"
+            ))
+        })
+    }
+
+    /// Routes whose advertisers may lead to different networks.
+    fn unpaired(&self) -> impl Iterator<Item = String> {
+        self.plan.routes.iter().filter_map(|(route, peers)| {
+            let pair @ [one, other] = self.sites.unpaired(peers)?;
+            let [first, second] = pair.map(|peer| self.mesh.label(peer));
+            let choose = format!("choose one with --accept-route {route}@NODE");
+            if self.sites.differ(one, other) {
+                let [here, there] = pair.map(|peer| self.sites.0.get(&peer).map_or("", String::as_str));
+                return Some(format!(
+                    "subnet route {route} is advertised by two sites, {here:?} ({first}) and {there:?} ({second}), and only \
+                     one is reachable; {choose}, or renumber one of the networks"
+                ));
+            }
+            let advertisers = peers.iter().map(|peer| advertiser(self.mesh, *peer));
+            (!plan::names_pair(&self.settings.accept_route, *route, advertisers)).then(|| {
+                format!(
+                    "subnet route {route} is advertised by {first} and {second}, which are not declared a pair, so a failover \
+                     may lead its addresses to other machines; if both reach the same network, give them the same \
+                     --route-site; otherwise {choose}"
+                )
+            })
         })
     }
 

@@ -1,12 +1,14 @@
 //! Chooses one advertiser for each route. No I/O.
 //!
 //! A route stays with its advertiser until that one fails or withdraws. Moving back to a recovered advertiser would break the
-//! connections in the other one's NAT table.
+//! connections in the other one's NAT table. It never fails over to another site, where the same addresses are other machines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use meshwork_wire::PeerId;
+
+use super::sites::SiteNames;
 
 /// Standby advertisers per route to which a session is kept open. All nodes of a cluster may advertise its VPC.
 const MAX_STANDBYS: usize = 2;
@@ -21,9 +23,13 @@ pub(super) struct Selection {
 /// What is known about an advertiser, from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
+    /// It has lost its own link or route to the network.
+    Withdrawn,
     Unreachable,
     /// Gossip reaches it, but the tunnel has no working session.
     Alive,
+    /// It answers the tunnel's probes, but reaches only a part of the network.
+    Impaired,
     /// It answers the tunnel's probes.
     Up,
 }
@@ -34,23 +40,30 @@ impl Selection {
         Self { active, monitored: BTreeSet::new() }
     }
 
-    /// Unless `may_fail_over`, only a withdrawal moves a route.
+    /// Unless `may_fail_over`, a route moves only if its advertiser is gone or no longer accepted.
     pub(super) fn update(
         &mut self,
         routes: &BTreeMap<IpNet, BTreeSet<PeerId>>,
-        health: impl Fn(PeerId) -> Health,
+        sites: &SiteNames,
+        health: impl Fn(IpNet, PeerId) -> Health,
         may_fail_over: bool,
     ) {
         let before = std::mem::take(self).active;
         for (prefix, advertisers) in routes {
-            let mut ranked = Vec::from_iter(advertisers.iter().copied());
+            let health = |peer| health(*prefix, peer);
+            let current = before.get(prefix).copied();
+            let at_site = |peer: &PeerId| current.is_none_or(|current| !sites.differ(current, *peer));
+            let mut ranked = Vec::from_iter(advertisers.iter().copied().filter(at_site));
+            if ranked.is_empty() {
+                ranked.extend(advertisers);
+            }
             ranked.sort_by_cached_key(|peer| std::cmp::Reverse(health(*peer)));
             let Some(&best) = ranked.first() else { continue };
             let stays = |current: &PeerId| {
                 advertisers.contains(current)
-                    && (!may_fail_over || health(*current) == Health::Up || health(best) != Health::Up)
+                    && (!may_fail_over || health(*current) >= health(best) || health(best) < Health::Impaired)
             };
-            let active = before.get(prefix).copied().filter(stays).unwrap_or(best);
+            let active = current.filter(stays).unwrap_or(best);
             self.active.insert(*prefix, active);
             self.monitored.extend(ranked.into_iter().filter(|peer| *peer != active).take(MAX_STANDBYS).chain([active]));
         }
@@ -67,14 +80,18 @@ impl Selection {
 
 #[cfg(test)]
 mod tests {
-    use super::Health::{Alive, Unreachable, Up};
+    use super::Health::{Alive, Impaired, Unreachable, Up, Withdrawn};
     use super::*;
 
     /// Updates one route whose advertisers are numbered from 0. Returns the active one.
     fn step(selection: &mut Selection, health: &[Health], may_fail_over: bool) -> u8 {
+        step_at(selection, &SiteNames::default(), health, may_fail_over)
+    }
+
+    fn step_at(selection: &mut Selection, sites: &SiteNames, health: &[Health], may_fail_over: bool) -> u8 {
         let advertisers = (0..).zip(health).map(|(number, _)| PeerId([number; 16])).collect();
         let routes = BTreeMap::from([("10.1.0.0/16".parse().unwrap(), advertisers)]);
-        selection.update(&routes, |peer| health[usize::from(peer.0[0])], may_fail_over);
+        selection.update(&routes, sites, |_, peer| health[usize::from(peer.0[0])], may_fail_over);
         selection.active().values().next().unwrap().0[0]
     }
 
@@ -85,6 +102,20 @@ mod tests {
             [(&[Up, Up][..], 0), (&[Alive, Up], 1), (&[Up, Up], 1), (&[Alive, Unreachable], 1), (&[Unreachable], 0)]
         {
             assert_eq!(step(&mut selection, health, true), expected, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn a_route_fails_over_only_within_its_site() {
+        let names = (0..).zip(["east", "west", "east"]).map(|(number, name)| (PeerId([number; 16]), name.to_owned()));
+        let (mut selection, sites) = (Selection::default(), SiteNames(names.collect()));
+        for (health, expected) in [
+            ([Up, Up, Up], 0),
+            ([Impaired, Up, Up], 2),
+            ([Unreachable, Up, Withdrawn], 2),
+            ([Impaired, Up, Withdrawn], 0),
+        ] {
+            assert_eq!(step_at(&mut selection, &sites, &health, true), expected, "{health:?}");
         }
     }
 

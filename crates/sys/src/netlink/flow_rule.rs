@@ -42,6 +42,8 @@ pub struct FlowRule {
     pub destination_port: Option<u16>,
     /// Routing protocol number of its creator.
     pub protocol: u8,
+    /// Bits that must be set in the firewall mark.
+    pub with_mark: u32,
 }
 
 impl FlowRule {
@@ -58,6 +60,7 @@ impl FlowRule {
             source_port,
             destination_port,
             protocol,
+            with_mark: 0,
         }
     }
 }
@@ -89,11 +92,13 @@ fn write(rule: &FlowRule) -> RuleMessage {
         FlowAction::Lookup(table) => (RuleAction::ToTable, Some(RuleAttribute::Table(table))),
     };
     let range = |port| RulePortRange { start: port, end: port };
+    let mask = rule.with_mark | rule.without_mark;
     let optional = [
         argument,
         (rule.source.prefix_len() > 0).then(|| RuleAttribute::Source(rule.source.addr())),
         rule.local_only.then(|| RuleAttribute::Iifname("lo".to_owned())),
-        (rule.without_mark != 0).then_some(RuleAttribute::FwMask(rule.without_mark)),
+        (rule.with_mark != 0).then_some(RuleAttribute::FwMark(rule.with_mark)),
+        (mask != 0).then_some(RuleAttribute::FwMask(mask)),
         rule.ip_protocol.map(|number| RuleAttribute::IpProtocol(number.into())),
         rule.source_port.map(range).map(RuleAttribute::SourcePortRange),
         rule.destination_port.map(range).map(RuleAttribute::DestinationPortRange),
@@ -123,6 +128,7 @@ pub(super) fn read(answer: &RouteNetlinkMessage) -> Option<FlowRule> {
             RuleAttribute::Goto(priority) => rule.action = FlowAction::Goto(*priority),
             RuleAttribute::Source(address) => rule.source = IpNet::new(*address, header.src_len).ok()?,
             RuleAttribute::Iifname(name) => rule.local_only = name == "lo",
+            RuleAttribute::FwMark(mark) => rule.with_mark = *mark,
             RuleAttribute::FwMask(mask) => rule.without_mark = *mask,
             RuleAttribute::IpProtocol(number) => rule.ip_protocol = Some((*number).into()),
             RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
@@ -132,5 +138,6 @@ pub(super) fn read(answer: &RouteNetlinkMessage) -> Option<FlowRule> {
             _ => {}
         }
     }
+    rule.without_mark &= !rule.with_mark;
     Some(rule)
 }

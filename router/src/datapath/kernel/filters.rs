@@ -98,9 +98,8 @@ impl Filters {
         let mut script = guard::script(overlay);
         node_traffic::firewall::append(&mut script, overlay, routing.nodes());
         self.perimeter.append(&mut script, overlay);
-        if let Some(subnets) = routing.subnets() {
-            subnet_traffic::firewall::append(&mut script, overlay, subnets, routing.nodes().is_some());
-        }
+        let (subnets, has_node_traffic) = (routing.subnets(), routing.nodes().is_some());
+        subnet_traffic::firewall::append(&mut script, overlay, subnets, has_node_traffic, self.tcp_listener);
         isolation::append(&mut script, overlay, &self.isolation);
         if !self.perimeter.migrating_from.is_empty() {
             migration::append(&mut script, overlay, &self.perimeter.migrating_from, routing.nodes().is_some());

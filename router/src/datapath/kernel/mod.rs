@@ -50,6 +50,7 @@ pub use host_firewall::plan_host_firewall;
 pub use overlap::overlaps;
 pub(crate) use policy_interlock::POLICY_TABLE;
 pub use reconcile::held_by_pods;
+pub(crate) use uplink::is_host_local;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -39,18 +39,34 @@ fn keep_router_advertisements() -> Result<bool> {
     raise_on_underlay("ipv6", "accept_ra")
 }
 
+/// Lets the reverse path filter see packet marks, on the underlay interfaces that have such a filter. It would otherwise look
+/// up a proxy or listener in an accepted range, and drop its packets.
+pub(super) fn validate_sources_by_mark() -> Result<bool> {
+    let filters =
+        |name: &str| sysctl::read(&format!("net/ipv4/conf/{name}/rp_filter")).is_ok_and(|it| it.trim() != "0");
+    let (all_filter, mut changed) = (filters("all"), false);
+    for name in underlay_interfaces("ipv4").filter(|name| all_filter || filters(name)) {
+        changed |= sysctl::write(&format!("net/ipv4/conf/{name}/src_valid_mark"), "1")?;
+    }
+    Ok(changed)
+}
+
 /// Changes a setting from 1 to 2 on the underlay interfaces.
 fn raise_on_underlay(family: &str, setting: &str) -> Result<bool> {
-    let Ok(interfaces) = fs::read_dir(format!("/proc/sys/net/{family}/conf")) else { return Ok(false) };
     let mut changed = false;
-    for name in interfaces.flatten().filter_map(|entry| entry.file_name().into_string().ok()) {
-        let underlay = !["all", "default", "lo"].contains(&name.as_str()) && !is_ours(&name);
+    for name in underlay_interfaces(family) {
         let key = format!("net/{family}/conf/{name}/{setting}");
-        if underlay && sysctl::read(&key).is_ok_and(|value| value.trim() == "1") {
+        if sysctl::read(&key).is_ok_and(|value| value.trim() == "1") {
             changed |= sysctl::write(&key, "2")?;
         }
     }
     Ok(changed)
+}
+
+fn underlay_interfaces(family: &str) -> impl Iterator<Item = String> + use<> {
+    let entries = fs::read_dir(format!("/proc/sys/net/{family}/conf")).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| !["all", "default", "lo"].contains(&name.as_str()) && !is_ours(name))
 }
 
 /// Configures a TUN, VXLAN or probe device.

@@ -88,9 +88,7 @@ impl Underlay {
         }
         let (addresses, mtu) = (uplink::addresses(&interfaces), uplink::mtu(&interfaces));
         let routes = netlink.routes(RouteFilter::default())?;
-        // A missing file lists no resolvers.
-        let resolv_conf = RESOLV_CONF.map(|file| read_resolv_conf(file).unwrap_or_default()).join("\n");
-        let overlaps = overlaps(ranges, &routes, &names, &held, &resolv_conf);
+        let overlaps = overlaps(ranges, &routes, &names, &held, &resolver_configuration());
         Ok(Self { addresses, mtu: mtu.unwrap_or(DEFAULT_MTU), misnamed, overlaps })
     }
 
@@ -155,6 +153,11 @@ pub fn prepare_tun(netlink: &mut Netlink) -> Result<()> {
         netlink.set_address_generation_none(device.index)?;
     }
     Ok(())
+}
+
+/// The host's resolver configurations, one after the other. A missing file lists no resolvers.
+pub(crate) fn resolver_configuration() -> String {
+    RESOLV_CONF.map(|file| read_resolv_conf(file).unwrap_or_default()).join("\n")
 }
 
 /// Reads a resolver configuration, truncated to the size limit.

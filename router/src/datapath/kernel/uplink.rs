@@ -50,7 +50,7 @@ impl Interface {
     }
 }
 
-fn is_host_local(name: &str) -> bool {
+pub(crate) fn is_host_local(name: &str) -> bool {
     let is_docker_network = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     HOST_LOCAL.iter().any(|prefix| name.starts_with(prefix)) || name.strip_prefix("br-").is_some_and(is_docker_network)
 }

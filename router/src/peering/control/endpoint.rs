@@ -306,9 +306,8 @@ async fn dial(
 pub(super) async fn resolve(target: &TargetKey) -> Result<Vec<SocketAddr>, LinkError> {
     match target {
         TargetKey::Endpoint(_, address) => Ok(vec![*address]),
-        TargetKey::Named(target) => tokio::net::lookup_host((target.host.as_str(), target.port))
+        TargetKey::Named(target) => crate::bypass::resolve(&target.host, target.port)
             .await
-            .map(Iterator::collect)
             .map_err(|_| LinkError::Unresolved(target.to_string())),
     }
 }

@@ -1,16 +1,21 @@
 //! Rules of the table `inet meshwork` for subnet routes. No I/O.
-//!
-//! They use anonymous sets in existing chains, so turning the feature off leaves nothing to delete.
+
+use std::net::SocketAddr;
 
 use ipnet::IpNet;
 
-use super::SubnetTraffic;
+use super::{BYPASS_MARK, BYPASS_MASK, SubnetTraffic};
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::guard::{
-    CLEAR_BLOCKED, CLEAR_REFUSED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, insert, rule,
+    CLEAR_BLOCKED, CLEAR_REFUSED, FAMILIES, HIDDEN, KEEP_SOURCE, OverlayDevices, TABLE, insert, line, rule,
 };
 use crate::datapath::kernel::perimeter::{FROM_OUTSIDE, OUTSIDE_SOURCE};
 use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
+
+/// Marks the inbound packets of connections that bypass the accepted ranges. Runs between connection tracking and routing.
+const BYPASS: &str = "subnet_bypass";
+/// Packets that are about to leave for an advertised network.
+const EXITS: &str = "subnet_exits";
 
 /// Prefixes of one address family.
 struct Networks {
@@ -33,19 +38,78 @@ fn by_family(prefixes: &[IpNet]) -> impl Iterator<Item = Networks> {
 pub(in crate::datapath::kernel) fn append(
     script: &mut String,
     overlay: &Overlay,
-    traffic: &SubnetTraffic,
+    traffic: Option<&SubnetTraffic>,
     has_node_traffic: bool,
+    tcp_listener: Option<SocketAddr>,
 ) {
+    for (chain, hook, is_used) in [
+        (BYPASS, "{ type filter hook prerouting priority -145; }", traffic.is_some_and(|it| !it.accepted.is_empty())),
+        (EXITS, "", traffic.is_some_and(|it| !it.exits.guarded.is_empty())),
+    ] {
+        let (hook, command) = if is_used { (hook, "flush") } else { ("", "delete") };
+        line(script, &format!("add chain {TABLE} {chain} {hook}\n{command} chain {TABLE} {chain}"));
+    }
+    let Some(traffic) = traffic else { return };
+    restrict_exits(script, overlay, traffic);
     for accepted in by_family(&traffic.accepted) {
         guard(script, overlay, traffic, &accepted);
+        bypass(script, tcp_listener, &accepted);
         drop_spoofed(script, overlay, traffic, &accepted);
         enter_tunnel(script, overlay, &accepted);
     }
-    for advertised in by_family(&traffic.advertised) {
+    for advertised in by_family(&traffic.configured) {
         forward(script, overlay, traffic.keeps_source, &advertised);
         if !overlay.exposed {
             hide(script, has_node_traffic, &advertised);
         }
+    }
+}
+
+/// Drops what the kernel reroutes when a network's interface or route disappears. The rules are in place beforehand, so they
+/// depend on neither the daemon's speed nor its life.
+fn restrict_exits(script: &mut String, overlay: &Overlay, traffic: &SubnetTraffic) {
+    if traffic.exits.guarded.is_empty() {
+        return;
+    }
+    let leaving = OverlayDevices::new(overlay.clear.is_some()).except("oifname");
+    for Networks { ip, set, .. } in by_family(&traffic.exits.guarded) {
+        insert(script, "guard", &format!("{ip} daddr {set} {leaving} jump {EXITS}"));
+    }
+    for (interface, prefixes) in &traffic.exits.permitted {
+        for Networks { ip, set, .. } in by_family(prefixes) {
+            rule(script, EXITS, &format!("oifname \"{interface}\" {ip} daddr {set} return"));
+        }
+    }
+    // The mesh's own packets may take any route to a peer, and the host may answer a client the way that it came.
+    let vxlan = overlay.clear.as_ref().map(|vxlan| format!("udp dport {}", vxlan.port));
+    let tunnel = format!("udp sport {}", traffic.ports.listen);
+    for own in [tunnel, has_bypass_mark("meta", "=="), "ct direction reply".to_owned()].into_iter().chain(vxlan) {
+        rule(script, EXITS, &format!("meta iif 0 {own} return"));
+    }
+    // Traffic that the host routes or bridges for other machines is not ours to restrict.
+    for sender in [
+        "meta iif 0 meta skuid >= 0".to_owned(),
+        format!("iifname {TUN_NAME:?}"),
+        format!("iifname \"{POD_LINK_PREFIX}*\""),
+    ] {
+        rule(script, EXITS, &format!("{sender} counter name {CLEAR_BLOCKED} drop"));
+    }
+}
+
+/// Compares the mark of the packet (`meta`) or of its connection (`ct`).
+fn has_bypass_mark(owner: &str, operator: &str) -> String {
+    format!("{owner} mark & {BYPASS_MASK:#x} {operator} {BYPASS_MARK:#x}")
+}
+
+/// Lets marked sockets talk to an accepted range on the underlay. Their inbound packets get the mark too, for the reverse path
+/// filter and for [`drop_spoofed`].
+fn bypass(script: &mut String, tcp_listener: Option<SocketAddr>, Networks { ip, set, .. }: &Networks) {
+    let mark = |owner| format!("{owner} mark set {owner} mark & {:#x} | {BYPASS_MARK:#x}", !BYPASS_MASK);
+    let marked = format!("meta iif 0 {} {ip} daddr {set}", has_bypass_mark("meta", "=="));
+    insert(script, "guard", &format!("{marked} {} accept", mark("ct")));
+    let to_listener = tcp_listener.map(|listener| format!("tcp dport {} fib daddr type local", listener.port()));
+    for connection in to_listener.into_iter().chain([has_bypass_mark("ct", "==")]) {
+        rule(script, BYPASS, &format!("{connection} iifname != {TUN_NAME:?} {ip} saddr {set} {}", mark("meta")));
     }
 }
 
@@ -75,9 +139,13 @@ fn drop_spoofed(script: &mut String, overlay: &Overlay, traffic: &SubnetTraffic,
     // Neighbour discovery is untracked, and passes too.
     let unrelated_icmp = format!("meta l4proto {icmp} ct state new,established,invalid");
     let other_protocols = format!("meta l4proto != {{ {icmp}, 17 }}");
-    for (chain, udp) in [("hide", other_ports.as_str()), (FROM_OUTSIDE, "meta l4proto 17")] {
+    let unmarked = has_bypass_mark("meta", "!=");
+    for (chain, udp, unless) in
+        [("hide", other_ports.as_str(), unmarked.as_str()), (FROM_OUTSIDE, "meta l4proto 17", "")]
+    {
         for packets in [udp, &unrelated_icmp, &other_protocols] {
-            insert(script, chain, &format!("{outside} {ip} saddr {set} {packets} counter name {CLEAR_BLOCKED} drop"));
+            let spoofed = format!("{outside} {ip} saddr {set} {packets} {unless}");
+            insert(script, chain, &format!("{spoofed} counter name {CLEAR_BLOCKED} drop"));
         }
     }
 }

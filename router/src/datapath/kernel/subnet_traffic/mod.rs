@@ -11,6 +11,11 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use meshwork_wire::PeerId;
 
+/// The packet mark of sockets that bypass the accepted ranges, and the connection mark of their connections. It is a whole
+/// byte, so that another program's mark is unlikely to take its packets out of the tunnel.
+pub(crate) const BYPASS_MARK: u32 = 0x5300_0000;
+const BYPASS_MASK: u32 = 0xff00_0000;
+
 /// The desired state for subnet routes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SubnetTraffic {
@@ -18,11 +23,23 @@ pub(crate) struct SubnetTraffic {
     pub(crate) accepted: Vec<IpNet>,
     /// The parts of `accepted` that have an advertiser.
     pub(crate) routes: BTreeMap<IpNet, PeerId>,
-    /// The networks that this node forwards to, as disjoint prefixes.
+    /// The networks of `--advertise-route`, as disjoint prefixes. Their rules stay while a route is withdrawn.
+    pub(crate) configured: Vec<IpNet>,
+    /// The parts of `configured` that the host reaches, and that the tunnel therefore delivers.
     pub(crate) advertised: Vec<IpNet>,
-    /// Whether it does so without source NAT.
+    pub(crate) exits: Exits,
+    /// Whether it forwards without source NAT.
     pub(crate) keeps_source: bool,
     pub(crate) ports: MeshPorts,
+}
+
+/// Where packets for the advertised networks may leave, so that they never fall back to the uplink.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Exits {
+    /// The restricted destinations, as disjoint prefixes.
+    pub(crate) guarded: Vec<IpNet>,
+    /// The destinations that each interface may carry, as disjoint prefixes.
+    pub(crate) permitted: BTreeMap<String, Vec<IpNet>>,
 }
 
 /// The UDP ports that identify the mesh's own packets. Peers' addresses would not do: they are unknown until the first

@@ -1,7 +1,7 @@
 //! The routing tables and rules for subnet routes.
 //!
 //! ```text
-//! N    iif lo udp sport MESH_PORT goto N+2;  iif lo udp dport VXLAN_PORT goto N+2
+//! N    iif lo udp sport MESH_PORT goto N+2;  iif lo udp dport VXLAN_PORT goto N+2;  iif lo fwmark BYPASS goto N+2
 //! N+1  lookup 6785;  from ADVERTISED lookup 6786 (with VXLAN)
 //! N+2  nop
 //! ```
@@ -12,12 +12,12 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
 
-use super::SubnetTraffic;
+use super::{BYPASS_MARK, BYPASS_MASK, SubnetTraffic};
 use crate::datapath::kernel::desired::{Overlay, fallback_route};
 use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
 use crate::datapath::kernel::services::UDP;
 use crate::datapath::kernel::underlay::has_ipv6;
-use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME};
+use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
 use crate::datapath::prefixes::subtract_all;
 
 /// Routes to the accepted ranges.
@@ -38,6 +38,12 @@ pub(in crate::datapath::kernel) fn reconcile(
     pass: &mut Reconciled,
 ) -> Result<()> {
     let Some(tun) = netlink.link(TUN_NAME)? else { return Ok(()) };
+    if traffic.accepted.iter().any(|range| range.addr().is_ipv4())
+        && let Err(error) = sysctls::validate_sources_by_mark()
+    {
+        // The interface may have just been deleted. The next pass tries again.
+        tracing::debug!(%error, "failed to set src_valid_mark");
+    }
     let has_ipv6 = has_ipv6();
     for (table, mut wanted) in tables(overlay, traffic, tun.index) {
         wanted.retain(|route| has_ipv6 || route.destination.addr().is_ipv4());
@@ -69,7 +75,7 @@ fn tables(overlay: &Overlay, traffic: &SubnetTraffic, tun: u32) -> [(u32, BTreeS
     let open = traffic.routes.iter().filter_map(|(prefix, peer)| overlay.tunnel_route(*prefix, Some(*peer), tun));
     let accepted = open.chain(traffic.accepted.iter().copied().map(fallback_route));
     let mut remote = Vec::new();
-    if overlay.clear.is_some() && !traffic.advertised.is_empty() {
+    if overlay.clear.is_some() && !traffic.configured.is_empty() {
         remote = subtract_all(overlay.ranges(), &Vec::from_iter(overlay.local.iter().copied()));
     }
     let returning = remote.into_iter().filter_map(|prefix| overlay.tunnel_route(prefix, None, tun));
@@ -89,14 +95,17 @@ pub(in crate::datapath::kernel) fn rules(overlay: &Overlay, traffic: &SubnetTraf
         }
         let end = rule(PRIORITIES - 1, anywhere, FlowAction::Nop);
         let mut exempt = rule(0, anywhere, FlowAction::Goto(end.priority));
-        (exempt.local_only, exempt.ip_protocol) = (true, Some(UDP));
+        exempt.local_only = true;
+        let mut marked = exempt;
+        (marked.with_mark, marked.without_mark) = (BYPASS_MARK, BYPASS_MASK & !BYPASS_MARK);
+        exempt.ip_protocol = Some(UDP);
         let (mut tunnel, mut vxlan) = (exempt, exempt);
         tunnel.source_port = Some(traffic.ports.listen);
         vxlan.destination_port = overlay.clear.as_ref().map(|vxlan| vxlan.port);
-        rules.extend([tunnel, rule(1, anywhere, FlowAction::Lookup(ACCEPTED_TABLE)), end]);
+        rules.extend([tunnel, marked, rule(1, anywhere, FlowAction::Lookup(ACCEPTED_TABLE)), end]);
         rules.extend(vxlan.destination_port.map(|_| vxlan));
     }
-    let returning = traffic.advertised.iter().filter(|_| overlay.clear.is_some());
+    let returning = traffic.configured.iter().filter(|_| overlay.clear.is_some());
     rules.extend(returning.map(|network| rule(1, *network, FlowAction::Lookup(RETURN_TABLE))));
     rules
 }

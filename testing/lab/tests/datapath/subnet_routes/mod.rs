@@ -2,7 +2,9 @@
 
 mod access;
 mod failover;
+mod outages;
 mod overlaps;
+mod sites;
 mod trace;
 
 use std::net::{IpAddr, UdpSocket};
@@ -49,7 +51,7 @@ fn start(builder: Builder, members: &[u16]) -> (Lab, Namespace) {
 }
 
 fn connect_lan(lab: &Lab, members: &[u16]) -> Namespace {
-    let server = new_namespace(lab.host(1), "lan");
+    let server = new_namespace(lab.host(members[0]), "lan");
     let configure = |number| {
         let [v4, v6] = on_lan(number);
         format!("ip link set lan up; ip address add {v4}/24 dev lan; ip address add {v6}/64 dev lan nodad")

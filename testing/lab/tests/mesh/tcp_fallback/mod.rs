@@ -3,6 +3,7 @@
 mod listener;
 mod paths;
 mod proxy;
+mod subnets;
 
 use std::time::Duration;
 
