@@ -23,6 +23,7 @@ mod faults;
 mod hub;
 mod join_work;
 mod links;
+mod loss;
 mod nat;
 mod netcheck;
 mod partition;
