@@ -55,6 +55,15 @@ pub fn only_private(targets: &[String]) -> Option<String> {
     (!has_public && !private.is_empty()).then(|| private.join(", "))
 }
 
+/// The `targets` that a host should keep after `answered` responded first. One that came in through a public address is
+/// probably in another network, where it would dial the private ones in vain for as long as it runs. Otherwise it learns them
+/// from gossip.
+#[must_use]
+pub fn usable_beside(answered: &str, targets: &[String]) -> Vec<String> {
+    let is_outside = ip_of(answered).and_then(Scope::of).is_some_and(|scope| !scope.is_private);
+    targets.iter().filter(|target| !(is_outside && is_private(target))).cloned().collect()
+}
+
 /// What to do if none of `targets` answers a joining host.
 #[must_use]
 pub fn remedy_for_silence(targets: &[String]) -> String {
@@ -75,6 +84,14 @@ pub fn remedy_for_silence(targets: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_that_joined_through_a_public_address_keeps_no_private_one() {
+        let targets = ["192.0.2.1", "gateway.example", "10.0.0.1:6783", "fd00::1"].map(str::to_owned);
+        assert_eq!(usable_beside("192.0.2.1", &targets), targets[..2]);
+        assert_eq!(usable_beside("10.0.0.1:6783", &targets), targets);
+        assert_eq!(usable_beside("gateway.example", &targets), targets);
+    }
 
     #[test]
     fn private_addresses_are_named_unless_another_network_can_use_one_of_the_others() {

@@ -1,4 +1,4 @@
-//! Forgets members that have left for good, so that turnover does not fill the member table.
+//! Forgets members that have left permanently, so that turnover does not fill the member table.
 //!
 //! A forgotten member keeps an empty row, which rejects its state from neighbours that have not forgotten it yet. The
 //! row accepts state again once the member is reachable. The oldest such rows are reused for new members.

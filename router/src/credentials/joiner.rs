@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use meshwork_credentials::address::remedy_for_silence;
+use meshwork_credentials::address::{remedy_for_silence, usable_beside};
 use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES, Tenure};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
@@ -65,7 +65,8 @@ pub fn redeem_token() -> Result<(), String> {
 async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
     let (dialers, mut attempts) = (Dialers::new()?, JoinSet::new());
     for (position, address) in (0..).zip(token.addresses()) {
-        let (target, dialers, token) = (Target::parse(address)?, dialers.clone(), token.clone());
+        let (target, address, dialers, token) =
+            (Target::parse(address)?, address.clone(), dialers.clone(), token.clone());
         attempts.spawn(async move {
             let failed = |error: LinkError| vec![format!("{target}: {}", explain(&error))];
             let attempt = async {
@@ -74,7 +75,7 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
                 ask(exchange, &token, claim).await.map_err(failed)
             };
             match timeout(STAGGER * position + EXCHANGE_TIMEOUT, attempt).await {
-                Ok(Ok(JoinReply::Granted(json))) => Ok(Grant::parse_any(&Zeroizing::new(json)).map_err(str::to_owned)),
+                Ok(Ok(JoinReply::Granted(json))) => Ok(read_grant(&Zeroizing::new(json), &token, &address)),
                 Ok(Ok(JoinReply::Refused(reason))) => Ok(Err(printable(&reason))),
                 Ok(Ok(JoinReply::Failed(reason))) => Err(vec![format!("{target}: {}", printable(&reason))]),
                 Ok(Err(failures)) => Err(failures),
@@ -97,8 +98,13 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
     };
     attempts.shutdown().await;
     let _ = timeout(CLOSE_TIMEOUT, dialers.udp.wait_idle()).await;
-    let (mut grant, is_ephemeral) = result?.into_parts();
-    grant.settings.peers = token.addresses().to_vec();
+    result
+}
+
+/// Parses the grant that came from the member at `answered`, and adds the addresses that the new node should dial.
+fn read_grant(json: &[u8], token: &Token, answered: &str) -> Result<Tenure<Grant>, String> {
+    let (mut grant, is_ephemeral) = Grant::parse_any(json)?.into_parts();
+    grant.settings.peers = usable_beside(answered, token.addresses());
     Ok(Tenure::new(grant, is_ephemeral))
 }
 

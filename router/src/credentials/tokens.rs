@@ -33,7 +33,7 @@ const MAX_LEDGER_BYTES: usize = 16 << 20;
 const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a joiner may take to send its claim, and to close after the reply. An expired token gets this far.
-const JOINER_TIMEOUT: Duration = Duration::from_secs(3);
+const JOINER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks a token's issuer to check or count a use. No secret is involved.
 pub(crate) struct RedeemToken;
