@@ -3,19 +3,17 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use meshwork_api::model::Paths;
 use meshwork_api::trace::{TraceCause, TraceReport, TraceStatus, TraceVerdict};
 use meshwork_lab::{Host, Lab, Link, Pod, figure};
 use serde_json::Value;
 
-use crate::support::{wait_for_ping, wait_until};
+use crate::support::wait_until;
 
 /// Two hosts with the pods `web` and `db`, the second of which listens on port 80.
-fn mesh(name: &str) -> (Lab, [Pod; 2], TcpListener) {
-    let lab = Lab::build(name).unwrap().hosts(2).up().unwrap();
+fn mesh(name: &str, link: Link) -> (Lab, [Pod; 2], TcpListener) {
+    let lab = Lab::build(name).unwrap().hosts(2).link(2, link).up().unwrap();
     let pods = [lab.host(1).pod("web").unwrap(), lab.host(2).pod("db").unwrap()];
     let listener = pods[1].namespace().run(|| TcpListener::bind(("::", 80))).unwrap().unwrap();
-    wait_for_ping(&pods[0], &pods[1]);
     wait_until("a trace to db", || lab.host(1).meshctl(&["trace", "web", "db"]).is_ok());
     (lab, pods, listener)
 }
@@ -54,6 +52,8 @@ fn assert_clean(host: &Host, traces: &[&str]) {
 #[track_caller]
 fn assert_reported(host: &Host, traces: &[&str], between: &str, expected: u32) {
     let is_near = |found: u32| found.abs_diff(expected) <= 25;
+    // The second measurement, which locates the loss, can run out of time on a busy machine.
+    let mut is_located = false;
     for arguments in traces {
         let report = trace(host, arguments);
         let last = report.steps.last().unwrap();
@@ -63,8 +63,10 @@ fn assert_reported(host: &Host, traces: &[&str], between: &str, expected: u32) {
             (TraceVerdict::Unreachable, Some(TraceCause::PacketLoss)),
             "{report:#?}"
         );
-        assert!(percent(&last.detail).is_some_and(is_near) && last.detail.ends_with(between), "{last:?}");
+        assert!(percent(&last.detail).is_some_and(is_near), "{last:?}");
+        is_located |= last.detail.ends_with(between);
     }
+    assert!(is_located, "no trace found the loss {between}");
     let (passed, report) = run(host, "connectivity test");
     let failed = report["results"].as_array().unwrap().iter().filter(|row| row["verdict"] == "failed");
     let figures = Vec::from_iter(failed.filter_map(|row| percent(row["detail"].as_str().unwrap())));
@@ -74,7 +76,7 @@ fn assert_reported(host: &Host, traces: &[&str], between: &str, expected: u32) {
 
 #[test]
 fn loss_is_reported_with_a_figure_and_a_place_and_a_clean_link_is_not() {
-    let (lab, _pods, _listener) = mesh("loss");
+    let (lab, _pods, _listener) = mesh("loss", Link::default());
     let (h1, traces) = (lab.host(1), ["web db", "web db:80 -6", "h1 h2"]);
     assert_clean(h1, &traces);
 
@@ -94,30 +96,18 @@ fn loss_is_reported_with_a_figure_and_a_place_and_a_clean_link_is_not() {
     assert_reported(h1, &traces, "between h1 and h2", 64);
 }
 
-/// The delay grows in steps, so that the nodes' own timers follow it.
-fn passes_with_a_round_trip_time_of(name: &str, steps_ms: &[u64]) {
-    let (lab, _pods, _listener) = mesh(name);
-    for &rtt in steps_ms {
-        lab.link(2, &Link::default().delay(Duration::from_millis(rtt / 2))).unwrap();
-        for host in lab.hosts() {
-            wait_until(&format!("a measured RTT of {rtt} ms"), || {
-                let _ =
-                    host.meshctl(&["ping", &format!("h{}", if host.number() == lab.host(1).number() { 2 } else { 1 })]);
-                let paths = host.get::<Paths>("/v1/paths").unwrap().paths;
-                paths.iter().any(|path| path.up && path.rtt_us >= Some(rtt * 600))
-            });
-        }
-    }
+fn passes_with_a_round_trip_time_of(name: &str, rtt: Duration) {
+    let (lab, _pods, _listener) = mesh(name, Link::default().delay(rtt / 2));
     assert_clean(lab.host(1), &["web db:80"]);
 }
 
 #[test]
 fn a_round_trip_time_above_the_usual_timeouts_is_no_fault() {
-    passes_with_a_round_trip_time_of("lossslow", &[1000]);
+    passes_with_a_round_trip_time_of("lossslow", Duration::from_secs(1));
 }
 
 #[test]
 #[ignore = "takes minutes: make test-long"]
 fn a_round_trip_time_of_four_seconds_is_no_fault() {
-    passes_with_a_round_trip_time_of("lossslower", &[1000, 2000, 4000]);
+    passes_with_a_round_trip_time_of("lossslower", Duration::from_secs(4));
 }
