@@ -122,7 +122,9 @@ fn the_plugin_reads_the_mesh_or_one_node() {
 #[test]
 fn the_command_in_the_pod_ends_with_the_plugin() {
     let workstation = start_daemon(true);
-    let line = format!("kubectl-meshwork --node n1 flows --follow -o json --timeout {}", HANG_TIMEOUT.as_secs() * 2);
+    // The command in the pod inherits descriptor 3, and so keeps the pipe open for as long as it runs.
+    workstation.stub("plugin", r#"exec kubectl-meshwork "$@" 3>&1"#);
+    let line = format!("plugin --node n1 flows --follow -o json --timeout {}", HANG_TIMEOUT.as_secs() * 2);
     let mut plugin = workstation.command(&line).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(plugin.stdout.take().unwrap()).lines();
     assert!(lines.next().unwrap().unwrap().contains("marker"));

@@ -2,10 +2,10 @@
 
 use std::process::Stdio;
 
-use anyhow::Context as _;
-
+use super::terminal::relay;
 use super::{Invocation, NodePod};
 use crate::flows::FlowsArguments;
+use crate::output::to_stdout;
 
 pub(super) fn run(invocation: &Invocation, arguments: &FlowsArguments) -> anyhow::Result<bool> {
     let NodePod { namespace, pod, .. } = invocation.any_pod()?;
@@ -22,8 +22,6 @@ pub(super) fn run(invocation: &Invocation, arguments: &FlowsArguments) -> anyhow
         "/bin/meshctl",
     ]);
     kubectl.args(&invocation.arguments).args(reads_all.then_some("--all")).arg("--until-eof");
-    let mut child = kubectl.stdin(Stdio::piped()).spawn().context("cannot run kubectl")?;
     // The pipe closes when this process ends. Without that, an interrupted --follow would keep every node collecting.
-    let _pipe = child.stdin.take();
-    Ok(child.wait().context("cannot run kubectl")?.success())
+    relay(kubectl.stdin(Stdio::piped()), to_stdout)
 }

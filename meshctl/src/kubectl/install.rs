@@ -9,7 +9,9 @@ use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_pod_network::{CONFIG_MAPS, ClusterNetworks, SYSTEM_NAMESPACE, controller_manager_pod};
 use serde_json::Value;
 
-use super::{Invocation, NodePod, SELECTOR, is_ready};
+use super::discovery::SELECTOR;
+use super::terminal::printable;
+use super::{Invocation, NodePod, is_ready};
 
 /// Minimum kernel version.
 const MIN_KERNEL: (u32, u32) = (5, 14);
@@ -28,14 +30,14 @@ pub(super) fn range(flags: &[String]) -> anyhow::Result<Option<Ipv4Net>> {
 /// Checks the cluster, and runs the host check on each node with a ready daemon.
 pub(super) fn check(invocation: &Invocation, range: Option<Ipv4Net>) -> anyhow::Result<Installation> {
     let nodes = invocation.list(&["nodes"])?;
-    let daemon_sets = invocation.list(&["daemonsets", "-A", "-l", SELECTOR])?;
+    let daemon_sets = invocation.own_daemon_sets()?;
     if daemon_sets.is_empty() {
         return Ok(Installation::new(false, preflight(invocation, &nodes, range)?));
     }
     let mut steps: Vec<Step> =
         daemon_sets.iter().map(|set| Step::of(text(&set["metadata"]["name"]), rolled_out(set))).collect();
     steps.extend(nodes.iter().map(|node| Step::of(text(&node["metadata"]["name"]), check_schedulable(node))));
-    let pods = invocation.list(&["pods", "-A", "-l", SELECTOR])?;
+    let pods = invocation.own_pods(SELECTOR)?;
     steps.extend(pods.iter().filter(|pod| !is_ready(pod)).map(pod_failure));
     let daemons: Vec<NodePod> = ready_daemons(&pods);
     for node in nodes.iter().filter(|node| node["status"]["nodeInfo"]["operatingSystem"] == "linux") {
@@ -45,6 +47,8 @@ pub(super) fn check(invocation: &Invocation, range: Option<Ipv4Net>) -> anyhow::
             None => steps.push(Step::wrong(name, "meshd is not ready on this node")),
         }
     }
+    // JSON output does not escape all control characters.
+    steps.iter_mut().for_each(|step| (step.what, step.found) = (printable(&step.what), printable(&step.found)));
     Ok(Installation::new(true, steps))
 }
 

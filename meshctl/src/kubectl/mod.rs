@@ -3,32 +3,32 @@
 //! The binary acts as this plugin when it is invoked as `kubectl-meshwork`. It uses `kubectl exec` to reach each node's
 //! pod.
 
+mod discovery;
 mod flows;
 mod install;
 mod migrate;
 mod report;
+mod terminal;
 mod ui;
 
 use std::ffi::OsStr;
+use std::ops::ControlFlow;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use serde_json::{Map, Value};
 
+use self::discovery::DAEMON_SELECTOR;
+use self::terminal::{printable, relay};
 use crate::cli::{self, CheckCommand, Cli, Format, Global};
-use crate::output::{print, text_to_stdout};
+use crate::output::{text_to_stdout, to_stdout};
 use crate::subprocess;
 pub(crate) use migrate::MigrateArguments;
 
 /// The binary name by which kubectl finds the plugin.
 pub(crate) const NAME: &str = "kubectl-meshwork";
-
-/// Label selector for Meshwork's objects.
-const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
-
-/// Label selector for the daemon's pods.
-const DAEMON_SELECTOR: &str = "app.kubernetes.io/name=meshwork,app.kubernetes.io/component=node";
 
 /// Limits of one `kubectl get`, enough for the Nodes of the largest clusters.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -57,14 +57,17 @@ const READ_ONLY: &[(&str, &[&str])] = &[
 /// Longer than the usual polling interval, because each check runs `kubectl` several times.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-const USAGE: &str = "Usage: kubectl meshwork [--context CONTEXT] [--kubeconfig FILE] [--node NODE] COMMAND\n\n\
-    Run `meshctl COMMAND` on every node of the cluster, or on one. Commands that change state need --node.";
+const USAGE: &str = "Usage: kubectl meshwork [--context CONTEXT] [--kubeconfig FILE] [--namespace NAMESPACE] [--node NODE] COMMAND\n\n\
+    Run `meshctl COMMAND` on every node of the cluster, or on one. Commands that change state need --node.\n\
+    --namespace is where Meshwork is installed [default: that in the ClusterRoleBinding meshwork].";
 
 /// The plugin's command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Invocation {
     /// Arguments for kubectl.
     cluster: Vec<String>,
+    /// Set by `--namespace` or by the first lookup.
+    namespace: OnceLock<String>,
     node: Option<String>,
     /// Arguments for `meshctl` on each node.
     arguments: Vec<String>,
@@ -112,10 +115,15 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => super::FAILURE.into(),
         Err(error) => {
-            eprintln!("{NAME}: {error:#}");
+            print_error(&error);
             super::UNREACHABLE.into()
         }
     }
+}
+
+/// An error can quote a pod's output.
+fn print_error(error: &anyhow::Error) {
+    eprintln!("{NAME}: {}", printable(&format!("{error:#}")));
 }
 
 impl Invocation {
@@ -124,6 +132,12 @@ impl Invocation {
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
                 "--node" => invocation.node = Some(arguments.next().context("--node needs a name")?),
+                "-n" | "--namespace" => {
+                    invocation.namespace = arguments.next().context("--namespace needs a name")?.into();
+                }
+                joined if joined.starts_with("--namespace=") => {
+                    invocation.namespace = joined["--namespace=".len()..].to_owned().into();
+                }
                 "--context" | "--kubeconfig" => {
                     let value = arguments.next().with_context(|| format!("{argument} needs a value"))?;
                     invocation.cluster.extend([argument, value]);
@@ -190,13 +204,14 @@ impl Invocation {
     }
 
     fn pods(&self) -> anyhow::Result<Vec<NodePod>> {
-        let mut pods = running(&self.list(&["pods", "-A", "-l", DAEMON_SELECTOR])?);
+        let mut pods = running(&self.own_pods(DAEMON_SELECTOR)?);
         if let Some(node) = &self.node {
             pods.retain(|pod| pod.node == *node);
         }
         if pods.is_empty() {
             bail!(
-                "no running meshd pod was found{}",
+                "no running meshd pod was found in namespace {}{}",
+                self.namespace()?,
                 self.node.as_ref().map(|node| format!(" on node {node}")).unwrap_or_default()
             )
         }
@@ -237,21 +252,19 @@ fn check_install(invocation: &Invocation, global: &Global, flags: &[String]) -> 
 }
 
 fn run_on_one(invocation: &Invocation) -> anyhow::Result<bool> {
-    Ok(invocation
-        .in_pod(&invocation.any_pod()?, &invocation.arguments)
-        .status()
-        .context("cannot run kubectl")?
-        .success())
+    relay(&mut invocation.in_pod(&invocation.any_pod()?, &invocation.arguments), to_stdout)
 }
 
 /// Prints each node's output. JSON is merged into one object, keyed by node name.
 fn run_on_all(invocation: &Invocation, format: Format) -> anyhow::Result<bool> {
     let (mut results, mut all_succeeded) = (Map::new(), true);
     for pod in invocation.pods()? {
-        let output = invocation.in_pod(&pod, &invocation.arguments).stderr(Stdio::inherit()).output();
-        let output = output.context("cannot run kubectl")?;
-        all_succeeded &= output.status.success();
-        let text = String::from_utf8_lossy(&output.stdout);
+        let mut text = String::new();
+        all_succeeded &= relay(invocation.in_pod(&pod, &invocation.arguments).stdin(Stdio::null()), |part| {
+            text.push_str(part);
+            ensure!(text.len() <= MAX_LIST_BYTES, "node {} printed more than {MAX_LIST_BYTES} bytes", pod.node);
+            Ok(ControlFlow::Continue(()))
+        })?;
         match format {
             Format::Json => drop(results.insert(pod.node, serde_json::from_str(&text).unwrap_or_default())),
             // One YAML document per node.
@@ -260,7 +273,8 @@ fn run_on_all(invocation: &Invocation, format: Format) -> anyhow::Result<bool> {
         }
     }
     if format == Format::Json {
-        print(format, &results, |_, _| String::new())?;
+        // Parsing has decoded escapes, and the serializer does not escape all control characters again.
+        text_to_stdout(&printable(&format!("{}\n", serde_json::to_string_pretty(&results)?)))?;
     }
     Ok(all_succeeded)
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use serde_json::Value;
 
-use super::{Invocation, SELECTOR, running};
+use super::discovery::SELECTOR;
+use super::{Invocation, running};
 use crate::cli::Global;
 use crate::report::{self, Content, LOG_LINES, ReportArguments, Source, file_name};
 
@@ -18,7 +19,7 @@ const CONCURRENT_NODES: usize = 4;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn run(invocation: &Invocation, global: &Global, arguments: &ReportArguments) -> anyhow::Result<()> {
-    let mut pods = invocation.list(&["pods", "-A", "-l", SELECTOR])?;
+    let mut pods = invocation.own_pods(SELECTOR)?;
     if let Some(node) = &invocation.node {
         pods.retain(|pod| node_of(pod) == node);
         if pods.is_empty() {
@@ -32,7 +33,7 @@ pub(super) fn run(invocation: &Invocation, global: &Global, arguments: &ReportAr
         reports.chain(nodes.iter().copied().flatten().flat_map(|pod| logs(invocation, pod))).collect()
     });
     let subject = invocation.node.as_deref().unwrap_or("cluster");
-    let batches = std::iter::once(cluster(invocation)).chain(batches);
+    let batches = std::iter::once(cluster(invocation, invocation.namespace()?)).chain(batches);
     report::write(global, arguments, subject, batches, global.timeout() + TRANSFER_TIMEOUT)
 }
 
@@ -40,12 +41,12 @@ fn node_of(pod: &Value) -> &str {
     pod["spec"]["nodeName"].as_str().unwrap_or("unscheduled")
 }
 
-fn cluster(invocation: &Invocation) -> Vec<Source> {
+fn cluster(invocation: &Invocation, namespace: &str) -> Vec<Source> {
     let commands: [(&str, &[&str]); 4] = [
         ("version", &["version"]),
         ("nodes", &["get", "nodes", "-o", "wide"]),
-        ("daemonsets", &["get", "daemonsets", "-A", "-l", SELECTOR, "-o", "wide"]),
-        ("pods", &["get", "pods", "-A", "-l", SELECTOR, "-o", "wide"]),
+        ("daemonsets", &["get", "daemonsets", "--namespace", namespace, "-l", SELECTOR, "-o", "wide"]),
+        ("pods", &["get", "pods", "--namespace", namespace, "-l", SELECTOR, "-o", "wide"]),
     ];
     Vec::from(commands.map(|(name, arguments)| {
         let mut kubectl = invocation.kubectl();

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use meshwork_migration::{LookupError, ObjectName, OldNetwork, detect};
 use serde_json::Value;
 
-use super::super::{CHECK_INTERVAL, Invocation, LIST_TIMEOUT, SELECTOR};
+use super::super::{CHECK_INTERVAL, Invocation, LIST_TIMEOUT};
 use super::{items, text};
 use crate::progress::Progress;
 use crate::subprocess;
@@ -114,7 +114,7 @@ impl Cluster<'_> {
     }
 
     pub(super) fn old_network(&self) -> anyhow::Result<OldNetwork> {
-        let daemon_sets = self.list(&["daemonsets", "-A"])?;
+        let daemon_sets = self.invocation.administrators_daemon_sets()?;
         // `detect` shows a lookup error without its sources, so the text has to include them.
         let config_map = |namespace: &str, name: &str| {
             self.get("configmap", namespace, name).map_err(|error| LookupError::from(format!("{error:#}")))
@@ -124,7 +124,7 @@ impl Cluster<'_> {
 
     pub(super) fn installed(&self) -> anyhow::Result<Option<Installed>> {
         let is_daemon = |set: &Value| set["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"] == "node";
-        let Some(mut set) = self.list(&["daemonsets", "-A", "-l", SELECTOR])?.into_iter().find(is_daemon) else {
+        let Some(mut set) = self.invocation.own_daemon_sets()?.into_iter().find(is_daemon) else {
             return Ok(None);
         };
         let daemon_set = ObjectName::of(&set);

@@ -91,7 +91,7 @@ struct MoveArguments {
 pub(super) fn run(invocation: &Invocation, global: &Global, arguments: &MigrateArguments) -> bool {
     let timeout = Duration::from_secs(global.timeout_or(DEFAULT_TIMEOUT_S).into());
     let result = dispatch(&Cluster { invocation, timeout }, global.output, arguments);
-    result.inspect_err(|error| eprintln!("{}: {error:#}", super::NAME)).is_ok()
+    result.inspect_err(super::print_error).is_ok()
 }
 
 fn dispatch(cluster: &Cluster<'_>, format: Format, arguments: &MigrateArguments) -> anyhow::Result<()> {

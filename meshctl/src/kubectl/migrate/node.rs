@@ -7,7 +7,7 @@ use meshwork_migration::{ObjectName, OldNetwork};
 use serde_json::{Value, json};
 
 use super::super::install::rolled_out;
-use super::super::{SELECTOR, is_ready};
+use super::super::is_ready;
 use super::cluster::Cluster;
 use super::helpers::{self, Helpers};
 use super::progress::{self, Network, NodeProgress, controller, has_local_data, is_helper};
@@ -52,7 +52,7 @@ impl Mover<'_> {
     /// Traffic between old and new pods needs both networks on the nodes at both ends.
     fn wait_for_both_networks(&self) -> anyhow::Result<()> {
         self.cluster.wait("both networks to be ready on every node", || {
-            for set in self.cluster.list(&["daemonsets", "-A", "-l", SELECTOR])? {
+            for set in self.cluster.invocation.own_daemon_sets()? {
                 if let Err(missing) = rolled_out(&set) {
                     return Ok(Err(format!("{} is {missing}", ObjectName::of(&set))));
                 }

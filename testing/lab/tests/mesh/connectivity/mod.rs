@@ -189,7 +189,9 @@ fn a_healthy_mesh_passes_each_fault_fails_its_check_and_nothing_is_left() {
 /// Runs the kubectl plugin with a `kubectl` that has one node and executes commands on `host`.
 fn through_kubectl(host: &Host, directory: &Path) -> Output {
     let (meshctl, plugin) = (Binaries::find().unwrap().meshctl, directory.join("kubectl-meshwork"));
-    let pod = json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "h1" }, "status": { "phase": "Running" } });
+    let metadata =
+        json!({ "name": "p", "ownerReferences": [{ "kind": "DaemonSet", "name": "meshwork", "controller": true }] });
+    let pod = json!({ "metadata": metadata, "spec": { "nodeName": "h1" }, "status": { "phase": "Running" } });
     let (pods, run) =
         (json!({ "items": [pod] }), format!("{} --socket {}", meshctl.display(), host.socket().display()));
     write_script(

@@ -106,7 +106,9 @@ fn healthy(lab: &Lab, db: &Pod, outside: Ipv4Addr) {
 fn through_kubectl(host: &Host, arguments: &str) -> String {
     let (directory, line) = (tempfile::tempdir().unwrap(), host.meshctl_line(&[]));
     let meshctl = line.iter().map(|word| format!("'{}'", word.display())).collect::<Vec<_>>().join(" ");
-    let pods = r#"{"items": [{"metadata": {"name": "p", "namespace": "n"}, "status": {"phase": "Running"}}]}"#;
+    let metadata =
+        r#"{"name": "p", "ownerReferences": [{"kind": "DaemonSet", "name": "meshwork", "controller": true}]}"#;
+    let pods = format!(r#"{{"items": [{{"metadata": {metadata}, "status": {{"phase": "Running"}}}}]}}"#);
     let script = format!("#!/bin/sh\ncase $1 in get) echo '{pods}' ;; *) shift 8; exec {meshctl} \"$@\" ;; esac\n");
     let [kubectl, plugin] = ["kubectl", "kubectl-meshwork"].map(|name| directory.path().join(name));
     fs::write(&kubectl, script).unwrap();
