@@ -139,11 +139,12 @@ impl<'a> Encryptor<'a> {
             }
         } else {
             self.seal_deferred();
-            let Some(mut counter) = path.session.reserve(datagrams as u64) else {
+            let Some(first) = path.session.reserve(datagrams as u64) else {
                 self.shared.drops.add(Drop::QueueFull, count as u64);
                 return Some(());
             };
-            segmenter.for_each(packet, |flags, padded| counter += self.seal_fitting(path, flags, counter, padded))?;
+            let mut counters = first..first + datagrams as u64;
+            segmenter.for_each(packet, |flags, padded| self.seal_fitting(path, flags, &mut counters, padded))?;
         }
         self.bytes += segmenter.bytes();
         // Send now if another such read would not fit: the next read takes as long as a send.
@@ -166,23 +167,23 @@ impl<'a> Encryptor<'a> {
         flags | self.outer.lane.flags() | if self.outer.from_lane_port { FLAG_LANE_PORT } else { 0 }
     }
 
-    /// Encrypts a packet, dropping its padding or fragmenting it to fit the MTU. Returns the number of counters used.
-    fn seal_fitting(&mut self, path: &Path, flags: u8, counter: u64, padded: &[u8]) -> u64 {
+    /// Encrypts a packet with the next of the reserved `counters`, dropping its padding or fragmenting it to fit the MTU.
+    fn seal_fitting(&mut self, path: &Path, flags: u8, counters: &mut Range<u64>, padded: &[u8]) {
         let whole = fitting(padded, path.mtu);
         if whole.len() <= path.mtu {
-            self.seal(path, PacketType::Data, self.data_flags(flags), counter, whole);
-            return 1;
+            return match counters.next() {
+                Some(counter) => self.seal(path, PacketType::Data, self.data_flags(flags), counter, whole),
+                None => self.shared.drops.add(Drop::Malformed, 1),
+            };
         }
         let (count, size) = fragment_layout(whole.len(), path.mtu);
-        if count > MAX_FRAGMENTS {
-            self.shared.drops.add(Drop::Malformed, 1);
-        } else {
-            for (place, fragment) in whole.chunks(size).enumerate() {
-                let flags = fragments::flags(place, place + 1 == count, flags);
-                self.seal(path, PacketType::Fragment, flags, counter + place as u64, fragment);
-            }
+        if count > MAX_FRAGMENTS || count as u64 > counters.end - counters.start {
+            return self.shared.drops.add(Drop::Malformed, 1);
         }
-        count as u64
+        for ((place, fragment), counter) in whole.chunks(size).enumerate().zip(counters) {
+            let flags = fragments::flags(place, place + 1 == count, flags);
+            self.seal(path, PacketType::Fragment, flags, counter, fragment);
+        }
     }
 
     fn seal(&mut self, path: &Path, kind: PacketType, flags: u8, counter: u64, plaintext: &[u8]) {

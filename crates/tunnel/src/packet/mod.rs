@@ -143,14 +143,31 @@ impl Transport {
 /// The protocol after the IPv6 extension headers, and its offset. `None` if a routing header has segments left, because
 /// the checksum then covers another destination.
 pub(crate) fn skip_extensions(packet: &[u8]) -> Option<(u8, usize)> {
+    walk_extensions(packet, |segments_left| segments_left == 0)
+}
+
+fn walk_extensions(packet: &[u8], accepts_route: impl Fn(u8) -> bool) -> Option<(u8, usize)> {
     let (mut protocol, mut start) = (*packet.get(6)?, IPV6_HEADER);
     while matches!(protocol, HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS) {
         let &[next, length, _, left] = packet.get(start..)?.first_chunk()?;
-        (protocol != ROUTING || left == 0).then_some(())?;
+        (protocol != ROUTING || accepts_route(left)).then_some(())?;
         protocol = next;
         start += 8 + usize::from(length) * 8;
     }
     Some((protocol, start))
+}
+
+/// The protocol after the IP header and its options or extensions, and its offset. `None` for fragments.
+fn upper_layer(packet: &[u8]) -> Option<(u8, usize)> {
+    match packet.first()? >> 4 {
+        4 => {
+            let header = packet.first_chunk::<IPV4_HEADER>()?;
+            let (fragment, start) = (read_u16(header, 6) & 0x3fff, usize::from(header[0] & 0x0f) * 4);
+            (fragment == 0 && start >= IPV4_HEADER).then_some((header[9], start))
+        }
+        6 => walk_extensions(packet, |_| true).filter(|(protocol, _)| *protocol != ip_fragment::FRAGMENT),
+        _ => None,
+    }
 }
 
 /// Adds the 16-bit words of `bytes` (RFC 1071).

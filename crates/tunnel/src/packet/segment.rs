@@ -7,11 +7,16 @@ use meshwork_sys::tun::{GsoKind, VnetHeader};
 
 use crate::header::FLAG_PARTIAL_CHECKSUM;
 use crate::packet::fragments::fragment_layout;
-use crate::packet::{TCP, Transport, UDP, fold, read_u16, read_u32, sum, write_u16};
+use crate::packet::{
+    TCP, TCP_CHECKSUM, Transport, UDP, UDP_CHECKSUM, fold, read_u16, read_u32, sum, upper_layer, write_u16,
+};
 
 /// Packets are zero-padded to a multiple of this, because ciphers are slow on partial blocks. The receiver trims them
 /// to the IP length.
 pub(crate) const PADDED_TO: usize = 16;
+const ICMP: u8 = 1;
+const AUTHENTICATION: u8 = 51;
+const ICMPV6: u8 = 58;
 const TCP_FIN_PSH: u8 = 0x09;
 const TCP_CWR: u8 = 0x80;
 
@@ -102,10 +107,22 @@ fn finish_or_defer(header: &VnetHeader, packet: &mut [u8]) -> Option<u8> {
     finish_checksum(header, packet).map(|()| 0)
 }
 
-/// Completes the partial checksum that `header` describes.
+/// Completes the partial checksum that `header` describes. Returns `None` if that would change a field which the firewall has
+/// checked: a pod with a packet socket chooses the position.
 pub(crate) fn finish_checksum(header: &VnetHeader, packet: &mut [u8]) -> Option<()> {
     let (start, offset) = (usize::from(header.checksum_start), usize::from(header.checksum_offset));
-    (start + offset + 2 <= packet.len()).then_some(())?;
+    // The kernel completes checksums before it fragments or authenticates a packet.
+    let (protocol, transport) = upper_layer(packet).filter(|(protocol, _)| *protocol != AUTHENTICATION)?;
+    let checked_bytes = match protocol {
+        TCP => TCP_CHECKSUM,
+        UDP => UDP_CHECKSUM,
+        // The type and code.
+        ICMP | ICMPV6 => 2,
+        // The ports of protocols such as SCTP.
+        _ => 4,
+    };
+    (start >= transport && start + offset >= transport + checked_bytes && start + offset + 2 <= packet.len())
+        .then_some(())?;
     let checksum = !fold(sum(packet.get(start..)?, 0));
     // A UDP checksum of 0 means no checksum (RFC 768).
     write_u16(packet, start + offset, if checksum == 0 { 0xffff } else { checksum });

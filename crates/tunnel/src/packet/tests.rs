@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use crate::header::FLAG_PARTIAL_CHECKSUM;
 use crate::packet::coalesce::Coalesced;
+use crate::packet::fragments::fragment_layout;
 use crate::packet::segment::{PADDED_TO, Segmenter};
 use crate::packet::{
     TCP, Transport, UDP, addresses, fold, length, read_u16, read_u32, renew_ipv4_checksum, sum, write_u16,
@@ -54,6 +55,21 @@ fn gso_packet(protocol: u8, v6: bool, payload_len: usize, segment_size: u16, fla
         checksum_offset: transport.checksum_offset() as u16,
     };
     (header, packet)
+}
+
+/// Inserts eight bytes of padding, as IPv4 options or as IPv6 destination options.
+fn add_options(packet: &mut Vec<u8>) {
+    let length_field = if packet[0] >> 4 == 6 {
+        let protocol = std::mem::replace(&mut packet[6], 60);
+        packet.splice(40..40, [protocol, 0, 1, 4, 0, 0, 0, 0]);
+        4
+    } else {
+        packet[0] += 2;
+        packet.splice(20..20, [1; 8]);
+        2
+    };
+    let longer = read_u16(packet, length_field) + 8;
+    write_u16(packet, length_field, longer);
 }
 
 fn segmented(header: &VnetHeader, packet: &[u8]) -> Vec<Vec<u8>> {
@@ -115,6 +131,32 @@ proptest! {
             let size = header.segment_size.min(payload_len as u16);
             prop_assert_eq!(*offload, VnetHeader { segment_size: size, ..header });
         }
+    }
+
+    #[test]
+    fn no_offload_header_changes_what_the_firewall_has_checked(
+        tcp in any::<bool>(), v6 in any::<bool>(), payload_len in 0_usize..3000, has_options in any::<bool>(),
+        gso in prop::sample::select(vec![GsoKind::None, GsoKind::None, GsoKind::Tcp4, GsoKind::Tcp6, GsoKind::Udp]),
+        checksum_start in 0_u16..80, checksum_offset in 0_u16..20, segment_size in 0_u16..1500, mtu in 600_usize..1500,
+    ) {
+        let (_, mut original) = gso_packet(if tcp { TCP } else { UDP }, v6, payload_len, 0, 0x10);
+        if has_options {
+            add_options(&mut original);
+        }
+        let header = VnetHeader { needs_checksum: true, gso, segment_size, checksum_start, checksum_offset, ..VnetHeader::default() };
+        // The addresses, the options, the protocol and the ports.
+        let checked = |packet: &[u8]| {
+            let transport = Transport::find(packet)?;
+            let options_and_ports = packet[if v6 { 40 } else { 20 }..transport.start + 4].to_vec();
+            Some((addresses(packet)?, transport.protocol, options_and_ports))
+        };
+        let Some(segmenter) = Segmenter::new(&header, &original) else { return Ok(()) };
+        let mut datagrams = 0;
+        let outcome = segmenter.for_each(&mut original.clone(), |_, segment| {
+            assert_eq!(checked(segment.get(..length(segment).unwrap()).unwrap()), checked(&original));
+            datagrams += fragment_layout(length(segment).unwrap(), mtu).0;
+        });
+        prop_assert_eq!(datagrams, outcome.map_or(0, |()| segmenter.datagram_count(mtu)));
     }
 
     #[test]
@@ -204,4 +246,34 @@ fn completes_checksum_of_unknown_protocol() {
     let header = VnetHeader { needs_checksum: true, checksum_start: 20, checksum_offset: 6, ..VnetHeader::default() };
     Segmenter::new(&header, &packet).unwrap().for_each(&mut packet, |flags, _| assert_eq!(flags, 0)).unwrap();
     assert_eq!(fold(sum(&packet[20..], 0)), 0xffff);
+}
+
+#[test]
+fn a_checksum_is_completed_only_behind_the_ports() {
+    let is_sent = |packet: &[u8], checksum_start, checksum_offset| {
+        let header = VnetHeader { needs_checksum: true, checksum_start, checksum_offset, ..VnetHeader::default() };
+        let is_sent =
+            Segmenter::new(&header, packet).and_then(|it| it.for_each(&mut packet.to_vec(), |_, _| ())).is_some();
+        let frame = [&header.to_bytes()[..], packet].concat();
+        assert!(is_sent || super::ip_fragment::ip_fragments(&frame, 200, 1).is_none());
+        is_sent
+    };
+    let edited = |v6, edits: &[(usize, u8)]| {
+        let (_, mut packet) = gso_packet(UDP, v6, 300, 0, 0);
+        if v6 {
+            add_options(&mut packet);
+        }
+        edits.iter().for_each(|(place, value)| packet[*place] = *value);
+        packet
+    };
+    let (udp, sctp, icmp) = (edited(false, &[]), edited(false, &[(9, 132)]), edited(false, &[(9, 1)]));
+    assert!(is_sent(&udp, 20, 6) && is_sent(&udp, 70, 16), "its own checksum, and that of a packet in VXLAN");
+    assert!(!is_sent(&udp, 12, 2) && !is_sent(&udp, 12, 14) && !is_sent(&udp, 20, 2) && !is_sent(&udp, 20, 4));
+    assert!(is_sent(&sctp, 20, 8) && !is_sent(&sctp, 20, 2));
+    assert!(is_sent(&icmp, 20, 2) && !is_sent(&icmp, 20, 0));
+    assert!(!is_sent(&edited(false, &[(0, 0x41)]), 4, 8), "a header length below the minimum");
+    assert!(!is_sent(&edited(false, &[(6, 0x20)]), 20, 6), "a fragment");
+    let routed = edited(true, &[(6, 43), (43, 1)]);
+    assert!(is_sent(&routed, 48, 6) && !is_sent(&routed, 40, 6) && !is_sent(&routed, 48, 2));
+    assert!(!is_sent(&edited(true, &[(6, 44)]), 48, 2) && !is_sent(&edited(true, &[(6, 51)]), 48, 2));
 }

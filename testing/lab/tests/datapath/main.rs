@@ -10,6 +10,7 @@ mod racks;
 mod support;
 
 mod bgp;
+mod checksum_offload;
 mod encrypted_path;
 mod expose;
 mod fail_closed;

@@ -12,7 +12,7 @@ use crate::io::encryptor::split;
 use crate::io::shared::Shared;
 use crate::packet;
 use crate::packet::batch::Batch;
-use crate::packet::fragments::{self, fragment_layout};
+use crate::packet::fragments::{self, MAX_FRAGMENTS, fragment_layout};
 use crate::packet::segment::Segmenter;
 use crate::relay::fanout::{self, HEAD_LEN, MAX_COPIES};
 use crate::relay::{MAX_RELAYS, RELAY_LEN};
@@ -74,9 +74,14 @@ impl<'a> FanoutSender<'a> {
             return Some(());
         };
         self.carried = (self.carried.0 + segmenter.count(), self.carried.1 + segmenter.bytes());
+        let mut reserved = numbers as usize;
         segmenter.for_each(read.get_mut(VNET_HEADER_LEN..)?, |flags, padded| {
             let whole = packet::length(padded).and_then(|length| padded.get(..length)).unwrap_or(padded);
             let (count, size) = fragment_layout(whole.len(), self.mtu);
+            if !(1..=reserved.min(MAX_FRAGMENTS)).contains(&count) {
+                return self.shared.drops.add(Drop::Malformed, 1);
+            }
+            reserved -= count;
             for (place, fragment) in whole.chunks(size).enumerate() {
                 let flags = fragments::flags(place, place + 1 == count, flags);
                 if self.seal(flags, &counters, fragment).is_none() {
