@@ -88,10 +88,14 @@ impl Mesh {
         let admission = |trust: &Trust| (trust.refuses(peer), trust.excludes(peer));
         let before = admission(&self.trust);
         let record = self.gossip.get::<Peers>(peer, &());
+        let was_member = self.records.contains_key(&peer) || self.remembered.contains_key(&peer);
         if record.is_some() {
             self.remembered.remove(&peer);
+        } else if peer != self.me() && self.gossip.latest(peer).is_some() {
+            // A peer's entries arrive together, so its record is not merely late.
+            self.trust.refuse_without_record(peer);
         }
-        match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record)) {
+        match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record, was_member)) {
             Some(mut record) => {
                 record.endpoints.truncate(MAX_ENDPOINTS);
                 record.endpoints.retain(|endpoint| !meshwork_tunnel::is_stream_address(*endpoint));

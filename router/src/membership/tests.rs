@@ -26,6 +26,39 @@ fn a_cluster_secret_admits_only_to_its_cluster() {
 }
 
 #[test]
+fn a_peer_that_proves_no_secret_is_refused() {
+    type Omission = fn(&mut Gossip, Instant) -> bool;
+    let cases: [(u8, Omission); 3] = [
+        (1, |gossip, now| gossip.remove::<Affiliations>(now, &())),
+        (1, |gossip, now| gossip.remove::<Peers>(now, &())),
+        (9, |_, _| true),
+    ];
+    let outcomes = cases.map(|(secret, omit)| {
+        let mut net = Fixture::new(&[]);
+        let (member, mut stranger) = (net.join(2, &[]), node(net.now, 3, &[], secrets(secret)));
+        assert!(omit(stranger.gossip_mut(), net.now));
+        let stranger = net.link(stranger);
+        net.publish::<RemovalsStore>(stranger, &member, &RemovalRecord { round: 1, settled: true });
+        net.mesh.removals_changed(stranger);
+        net.unlink(member);
+        let (is_obeyed, trust) = (!net.mesh.update_removed().is_empty(), net.mesh.trust());
+        assert!(net.mesh.is_trusted(member) || is_obeyed);
+        [is_obeyed, !trust.refuses(stranger), trust.has_mesh_secret(stranger), net.mesh.is_trusted(stranger)]
+    });
+    assert_eq!(outcomes, [[false; 4]; 3], "without authenticators, without a record, and with another secret");
+}
+
+#[test]
+fn a_member_that_misses_a_manual_rotation_gets_no_traffic_but_can_be_removed() {
+    let mut net = Fixture::new(&[]);
+    let peer = net.join(2, &[]);
+    for _ in 0..2 {
+        net.mesh.set_secrets(net.now, secrets(9));
+        assert!(net.mesh.trust().excludes(peer) && !net.mesh.trust().refuses(peer) && !net.mesh.is_trusted(peer));
+    }
+}
+
+#[test]
 fn a_revoked_cluster_is_excluded_until_it_is_readmitted() {
     let (Fixture { mut mesh, now, .. }, peer) = with_cluster_secret("edge");
     assert_eq!(check_revocable(&mesh, "edge"), Ok(vec![peer]));

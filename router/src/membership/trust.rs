@@ -34,9 +34,11 @@ const MAX_REVISION: u64 = u64::MAX / 2;
 pub(crate) struct Trust {
     secrets: Secrets,
     revocations: BTreeMap<String, RevocationRecord>,
-    /// Peers that claim a cluster for which their secret is not valid. Their entries are ignored.
+    /// Peers that prove no secret for the cluster that they claim. Their entries are ignored.
     refused: BTreeMap<PeerId, Refusal>,
-    /// Peers of revoked clusters and peers without an accepted secret. Their records are still read.
+    /// Peers that publish entries, but no record to authenticate. Their entries are ignored too.
+    without_record: BTreeSet<PeerId>,
+    /// Peers of revoked clusters, and former members without an accepted secret. Their records are still read.
     revoked_peers: BTreeSet<PeerId>,
     /// Peers that hold cluster secrets only.
     cluster_keys: BTreeMap<PeerId, Vec<KeyId>>,
@@ -74,11 +76,12 @@ impl Refusal {
 
 impl Trust {
     pub(crate) fn new(secrets: Secrets, revocations: BTreeMap<String, RevocationRecord>) -> Self {
-        let (refused, revoked_peers, cluster_keys, enrollment, revoked_by) = Default::default();
+        let (refused, without_record, revoked_peers, cluster_keys, enrollment, revoked_by) = Default::default();
         Self {
             secrets,
             revocations,
             refused,
+            without_record,
             revoked_peers,
             cluster_keys,
             own_cluster_revoked: false,
@@ -129,7 +132,7 @@ impl Trust {
 
     /// Whether a peer's entries and messages must be ignored.
     pub(crate) fn refuses(&self, peer: PeerId) -> bool {
-        self.refused.contains_key(&peer)
+        self.refused.contains_key(&peer) || self.without_record.contains(&peer)
     }
 
     pub(crate) fn refusal(&self, peer: PeerId) -> Option<&Refusal> {
@@ -220,8 +223,20 @@ impl Trust {
         }
     }
 
-    /// Authenticates a peer. Returns whether its record may be used.
-    pub(super) fn admit(&mut self, gossip: &Gossip, events: &EventLog, peer: PeerId, record: &PeerRecord) -> bool {
+    pub(super) fn refuse_without_record(&mut self, peer: PeerId) {
+        self.without_record.insert(peer);
+    }
+
+    /// Authenticates a peer, which this node has admitted before if `was_member`. Returns whether its record may be used.
+    pub(super) fn admit(
+        &mut self,
+        gossip: &Gossip,
+        events: &EventLog,
+        peer: PeerId,
+        record: &PeerRecord,
+        was_member: bool,
+    ) -> bool {
+        self.without_record.remove(&peer);
         self.cluster_keys.remove(&peer);
         self.revoked_peers.remove(&peer);
         let before = self.refused.remove(&peer);
@@ -233,7 +248,9 @@ impl Trust {
             }
             Membership::CutOff => drop(self.revoked_peers.insert(peer)),
             // The peer missed a secret rotation or was excluded by it. Its blocks can still be taken over.
-            Membership::Stranger if self.secrets.clusters().next().is_none() => drop(self.revoked_peers.insert(peer)),
+            Membership::Stranger if was_member && self.secrets.clusters().next().is_none() => {
+                self.revoked_peers.insert(peer);
+            }
             standing @ (Membership::OfAnother(_) | Membership::Stranger) => {
                 let refusal = Refusal { nickname: record.nickname.clone(), cluster: record.cluster.clone(), standing };
                 if before.is_none_or(|before| before.standing != refusal.standing) {
@@ -271,8 +288,6 @@ impl Trust {
             Some(affiliation) => {
                 authenticator::verify_member(&self.secrets, &member.public_key, cluster, &affiliation.vouchers)
             }
-            // Older versions publish no authenticators. They are admitted if only mesh secrets are in use.
-            None if self.secrets.clusters().next().is_none() => Membership::Member(Vec::new()),
             None => Membership::Stranger,
         }
     }

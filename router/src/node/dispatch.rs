@@ -114,6 +114,10 @@ impl Node {
     }
 
     fn store_changed(&mut self, now: Instant, store: StoreId, origin: PeerId) {
+        // A peer without a record causes no change of that store, but must be refused too.
+        if store != Peers::ID && self.mesh.record(origin).is_none() && self.mesh.reload_record(origin) {
+            self.admission_changed(now, origin);
+        }
         match store {
             Peers::ID | Affiliations::ID => {
                 if self.mesh.reload_record(origin) {

@@ -3,6 +3,7 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use meshwork_gossip::Event;
 use meshwork_identity::Secret;
+use meshwork_wire::cluster::Affiliations;
 use tokio::sync::mpsc;
 
 use super::callers::{BURST, CallerLimits, MAX_CONCURRENT};
@@ -123,6 +124,17 @@ async fn a_cluster_secret_is_trusted_only_in_its_cluster() {
     assert_eq!(foreign.echo::<true>("a").await, Err(RpcError::Forbidden { peer: "h1".to_owned() }));
     assert!(foreign.echo::<false>("a").await.is_ok());
     assert!(Pair::new(&["--cluster", "edge"], Some("edge")).echo::<true>("a").await.is_ok());
+}
+
+#[tokio::test]
+async fn a_peer_without_authenticators_is_not_served() {
+    let mut pair = Pair::new(&[], None);
+    assert!(pair.echo::<true>("a").await.is_ok());
+    let now = pair.net.now;
+    assert!(pair.net.peer(pair.peer).gossip_mut().remove::<Affiliations>(now, &()));
+    pair.net.run(2);
+    let (_, request) = pair.send::<Echo<true>>(&"a".to_owned());
+    assert!(!pair.serve::<Echo<true>>(&request));
 }
 
 #[tokio::test]
