@@ -2,6 +2,7 @@
 
 use clap::Args;
 use meshwork_api::client::Client;
+use meshwork_api::rotation::{RotationOptions, RotationRequest};
 
 use crate::cli::Global;
 use crate::rotation::{self, RotateArguments, names};
@@ -11,12 +12,18 @@ pub(crate) struct RevokeArguments {
     /// Nickname, ID or Kubernetes Node UID
     #[arg(required = true, value_name = "PEER")]
     peers: Vec<String>,
+    /// Keep the mesh secret if the peers are recorded as holding only a cluster secret; unsafe if one ever had the mesh secret
+    #[arg(long)]
+    cluster_secret_only: bool,
     #[command(flatten)]
     rotation: RotateArguments,
 }
 
 pub(crate) fn revoke(global: &Global, client: &Client, arguments: &RevokeArguments) -> anyhow::Result<bool> {
-    let started = rotation::start(client, arguments.peers.clone(), &arguments.rotation)?;
+    let mut options =
+        RotationOptions::from(RotationRequest { revoke: arguments.peers.clone(), force: arguments.rotation.force });
+    options.cluster_secret_only = arguments.cluster_secret_only;
+    let started = rotation::start(client, &options)?;
     if !started.with_other_secrets.is_empty() {
         let peers = names(&started.with_other_secrets);
         eprintln!(

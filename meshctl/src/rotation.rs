@@ -6,7 +6,9 @@ use std::time::Instant;
 use clap::Args;
 use meshwork_api::client::Client;
 use meshwork_api::model::PeerName;
-use meshwork_api::rotation::{Rotation, RotationPhase, RotationRequest, RotationStarted};
+use meshwork_api::rotation::{
+    Rotation, RotationOptions, RotationPhase, RotationReport, RotationRequest, RotationStarted,
+};
 
 use crate::cli::Global;
 use crate::output::print;
@@ -25,7 +27,8 @@ pub(crate) struct RotateArguments {
 }
 
 pub(crate) fn rotate(global: &Global, client: &Client, arguments: &RotateArguments) -> anyhow::Result<bool> {
-    finish(global, client, &start(client, Vec::new(), arguments)?)
+    let request = RotationRequest { revoke: Vec::new(), force: arguments.force };
+    finish(global, client, &start(client, &request.into())?)
 }
 
 /// Waits for the rotation. It does not wait for older releases, so they are named again below its report.
@@ -41,14 +44,16 @@ pub(crate) fn finish(global: &Global, client: &Client, started: &RotationStarted
     is_complete
 }
 
-pub(crate) fn start(
-    client: &Client,
-    revoke: Vec<String>,
-    arguments: &RotateArguments,
-) -> anyhow::Result<RotationStarted> {
-    let started = client.post("/v1/secret/rotate", &RotationRequest { revoke, force: arguments.force })?;
+pub(crate) fn start(client: &Client, options: &RotationOptions) -> anyhow::Result<RotationStarted> {
+    let report: RotationReport = client.post("/v1/secret/rotate", options)?;
+    let own = (report.replaces_mesh_secret == Some(true)).then(|| "the mesh secret".to_owned());
+    let clusters =
+        report.replaces_cluster_secrets.iter().map(|name| format!("the secret of cluster {}", sanitize(name)));
+    if let Some(secrets) = own.into_iter().chain(clusters).reduce(|list, secret| format!("{list}, {secret}")) {
+        eprintln!("meshctl: replacing {secrets}");
+    }
     eprintln!("meshctl: the rotation has begun, and continues if this command is interrupted");
-    Ok(started)
+    Ok(report.started)
 }
 
 /// Prints the state of the rotation. With `wait`, returns whether it completed in time.

@@ -6,6 +6,47 @@ use crate::credentials::SharedSecret;
 use crate::model::PeerName;
 
 /// `POST /v1/secret/rotate`
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RotationRequest"))]
+#[non_exhaustive]
+pub struct RotationOptions {
+    /// The peers to revoke.
+    #[serde(flatten)]
+    pub request: RotationRequest,
+    /// If the peers are recorded as holding only cluster secrets, replace only those. By default a revocation replaces all secrets.
+    #[serde(default)]
+    pub cluster_secret_only: bool,
+}
+
+impl From<RotationRequest> for RotationOptions {
+    fn from(request: RotationRequest) -> Self {
+        Self { request, cluster_secret_only: false }
+    }
+}
+
+/// The response to `POST /v1/secret/rotate`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RotationStarted"))]
+#[non_exhaustive]
+pub struct RotationReport {
+    /// The peers concerned.
+    #[serde(flatten)]
+    pub started: RotationStarted,
+    /// Whether this node's own secret is being replaced; null if the daemon does not report it.
+    #[serde(default)]
+    pub replaces_mesh_secret: Option<bool>,
+    /// The clusters whose secret is being replaced.
+    #[serde(default)]
+    pub replaces_cluster_secrets: Vec<String>,
+}
+
+impl From<RotationStarted> for RotationReport {
+    fn from(started: RotationStarted) -> Self {
+        Self { started, replaces_mesh_secret: None, replaces_cluster_secrets: Vec::new() }
+    }
+}
+
+/// A rotation to begin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RotationRequest {

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use meshwork_api::model::Done;
-use meshwork_api::rotation::{ExportedSecrets, Rotation, RotationRequest, RotationStarted};
+use meshwork_api::rotation::{ExportedSecrets, Rotation, RotationOptions, RotationReport};
 
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
@@ -16,11 +16,11 @@ pub(super) async fn status(State(context): State<Context>) -> Reply<Rotation> {
 
 pub(super) async fn rotate(
     State(context): State<Context>,
-    Body(request): Body<RotationRequest>,
-) -> Reply<RotationStarted> {
+    Body(options): Body<RotationOptions>,
+) -> Reply<RotationReport> {
     let rotator = context.credentials()?.rotator();
     // In its own task, so that a client that disconnects cannot interrupt it between saving and applying.
-    let started = tokio::spawn(async move { rotator.rotate(request).await }).await;
+    let started = tokio::spawn(async move { rotator.rotate(options).await }).await;
     Ok(Json(started.map_err(|_| crate::node::NodeGone)??))
 }
 

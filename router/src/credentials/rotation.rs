@@ -1,6 +1,6 @@
 //! Runs the [`Keychain`]: saves it, applies it to the node, and exchanges keyrings with peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::credentials::SharedSecret;
 use meshwork_api::model::{API_VERSION, PeerName};
-use meshwork_api::rotation::{Rotation, RotationPhase, RotationRequest, RotationStarted};
-use meshwork_credentials::keychain::{Denied, HOLDERS_FILE, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES};
+use meshwork_api::rotation::{Rotation, RotationOptions, RotationPhase, RotationReport, RotationStarted};
+use meshwork_credentials::keychain::{Denied, HOLDERS_FILE, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES, Scope};
 use meshwork_credentials::message::Hello;
 use meshwork_credentials::status::{Phase, Presence, SecretStatus};
 use meshwork_identity::Secrets;
@@ -134,7 +134,8 @@ impl Rotator {
     }
 
     /// Starts a rotation. It is durable on return.
-    pub(crate) async fn rotate(&self, request: RotationRequest) -> Result<RotationStarted, RotationError> {
+    pub(crate) async fn rotate(&self, options: RotationOptions) -> Result<RotationReport, RotationError> {
+        let (request, scope) = (options.request, if options.cluster_secret_only { Scope::Listed } else { Scope::All });
         if request.revoke.len() > MAX_REVOKED {
             return Err(RotationError::TooMany);
         }
@@ -151,22 +152,27 @@ impl Rotator {
         if ids.contains(&self.dialer.peer_id()) {
             return Err(RotationError::Oneself);
         }
-        let too_old = self.names(state.keychain.too_old(&view.peers, &ids)).await?;
+        let too_old = self.names(state.keychain.too_old_in(scope, &view.peers, &ids)).await?;
         if !too_old.is_empty() && !request.force {
             return Err(RotationError::TooOld(list(&too_old)));
         }
         let mut keychain = state.keychain.clone();
-        let dropped = self.names(keychain.rotate(&view.peers, &ids, &mut random_secret)).await?;
+        let dropped = self.names(keychain.rotate_in(scope, &view.peers, &ids, &mut random_secret)).await?;
         self.save(&keychain, &mut state.saved).await?;
         let known: Vec<_> = keychain.newest().into_iter().flat_map(|shared| shared.replaces).collect();
         let accepted = keychain.secrets();
+        let pairs = keychain.newest().into_iter().zip(state.keychain.newest());
+        let replaced = BTreeSet::from_iter(pairs.filter(|(new, old)| new != old).map(|(new, _)| new.cluster));
         state.keychain = keychain;
         tracing::warn!(revoked = list(&revoked), dropped = list(&dropped), "started a secret rotation");
         self.commit(&mut state).await?;
         let is_known = |key_id| known.contains(&key_id) || accepted.by_key_id(key_id).is_some();
         let with_other_secrets =
             revoked.iter().filter(|peer| view.has_other_secret(peer.id, is_known)).cloned().collect();
-        Ok(RotationStarted { revoked, with_other_secrets, dropped, too_old })
+        let mut report = RotationReport::from(RotationStarted { revoked, with_other_secrets, dropped, too_old });
+        report.replaces_mesh_secret = Some(replaced.contains(&None));
+        report.replaces_cluster_secrets = replaced.into_iter().flatten().collect();
+        Ok(report)
     }
 
     pub(crate) async fn status(&self) -> Result<Rotation, NodeGone> {

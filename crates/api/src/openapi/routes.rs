@@ -31,8 +31,8 @@ pub(super) fn describe(api: &mut Document) {
         .returns::<model::Done>();
     api.get("/v1/secret", "Show the progress of secret rotation").returns::<rotation::Rotation>();
     api.post("/v1/secret/rotate", "Start a secret rotation, optionally revoking peers")
-        .body::<rotation::RotationRequest>()
-        .returns::<rotation::RotationStarted>();
+        .body::<rotation::RotationOptions>()
+        .returns::<rotation::RotationReport>();
     api.post("/v1/secret/export", "Return the newest secrets (used by mesh-cluster)")
         .body::<model::Done>()
         .returns::<rotation::ExportedSecrets>();

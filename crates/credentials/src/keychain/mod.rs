@@ -49,6 +49,16 @@ pub enum Denied {
     Revoked,
 }
 
+/// The secrets that a revocation replaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scope {
+    /// All of this node's. A compromised member can remove itself from any keyring, so those do not show what it holds.
+    All,
+    /// If the keyrings list the peers only under cluster secrets, only those secrets. Otherwise all.
+    Listed,
+}
+
 /// The secret that a member may have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entitlement {
@@ -169,13 +179,25 @@ impl Keychain {
         self.slots.iter_mut().for_each(|slot| slot.advance(now, peers));
     }
 
-    /// Replaces the node's own secrets or, if `revoked` is not empty, all secrets that those nodes may hold.
+    /// Replaces the node's own secrets or, if `revoked` is not empty, all of its secrets.
     ///
     /// A revocation also withholds the new secrets from members that are not among `peers`, and returns them. A compromised node can
     /// add identities to a keyring, and the operator cannot see those that stay out of gossip.
     pub fn rotate(&mut self, peers: &[Peer], revoked: &[PeerId], random: Random<'_>) -> BTreeSet<PeerId> {
+        self.rotate_in(Scope::All, peers, revoked, random)
+    }
+
+    /// [`Self::rotate`] with a choice of the secrets that a revocation replaces.
+    pub fn rotate_in(
+        &mut self,
+        scope: Scope,
+        peers: &[Peer],
+        revoked: &[PeerId],
+        random: Random<'_>,
+    ) -> BTreeSet<PeerId> {
         let unseen = self.unseen(peers, revoked);
-        let affected: Vec<bool> = self.slots.iter().map(|slot| self.is_replaced(slot, revoked, &unseen)).collect();
+        let affected: Vec<bool> =
+            self.slots.iter().map(|slot| self.is_replaced(slot, scope, revoked, &unseen)).collect();
         for (slot, _) in self.slots.iter_mut().zip(affected).filter(|(_, is_affected)| *is_affected) {
             slot.update(|keyring| {
                 // They need no entry among the revoked, which they could flood: a merge keeps only the members of both sides.
@@ -240,8 +262,15 @@ impl Keychain {
     /// The peers that [`Self::rotate`] may cut off, because their release cannot take part or is unknown.
     #[must_use]
     pub fn too_old(&self, peers: &[Peer], revoked: &[PeerId]) -> Vec<PeerId> {
+        self.too_old_in(Scope::All, peers, revoked)
+    }
+
+    /// The same for [`Self::rotate_in`].
+    #[must_use]
+    pub fn too_old_in(&self, scope: Scope, peers: &[Peer], revoked: &[PeerId]) -> Vec<PeerId> {
         let unseen = self.unseen(peers, revoked);
-        let affected: Vec<&Slot> = self.slots.iter().filter(|slot| self.is_replaced(slot, revoked, &unseen)).collect();
+        let affected: Vec<&Slot> =
+            self.slots.iter().filter(|slot| self.is_replaced(slot, scope, revoked, &unseen)).collect();
         let is_at_risk = |peer: &&Peer| {
             let holds = |keyring: &Keyring| keyring.members().contains(&peer.id);
             // A remembered peer that has proved nothing may hold any secret, and will not get its successor.
@@ -369,8 +398,12 @@ impl Keychain {
         self.keyrings().flat_map(Keyring::members).filter(|peer| !seen.contains(peer)).copied().collect()
     }
 
-    fn is_replaced(&self, slot: &Slot, revoked: &[PeerId], unseen: &BTreeSet<PeerId>) -> bool {
-        self.is_affected(slot, revoked) || !slot.keyring.members().is_disjoint(unseen)
+    fn is_replaced(&self, slot: &Slot, scope: Scope, revoked: &[PeerId], unseen: &BTreeSet<PeerId>) -> bool {
+        match (revoked, scope) {
+            ([], _) => slot.cluster.is_none(),
+            (_, Scope::All) => true,
+            (_, Scope::Listed) => self.may_hold(slot, revoked) || !slot.keyring.members().is_disjoint(unseen),
+        }
     }
 
     fn keyrings(&self) -> impl Iterator<Item = &Keyring> {
@@ -386,16 +419,14 @@ impl Keychain {
         slot.cluster.is_none() || self.keyrings().all(|keyring| !keyring.members().contains(&peer))
     }
 
-    fn is_affected(&self, slot: &Slot, revoked: &[PeerId]) -> bool {
+    /// Whether the keyrings say that one of the peers may have this secret.
+    fn may_hold(&self, slot: &Slot, revoked: &[PeerId]) -> bool {
         let holds = |slot: &Slot, peer: &PeerId| slot.keyring.members().contains(peer);
         // A holder of the mesh secret can obtain every cluster secret with a token.
         let is_restricted = |peer: &PeerId| {
             let mut held = self.slots.iter().filter(|slot| holds(slot, peer)).peekable();
             held.peek().is_some() && held.all(|slot| slot.cluster.is_some())
         };
-        match revoked {
-            [] => slot.cluster.is_none(),
-            _ => revoked.iter().any(|peer| holds(slot, peer) || !is_restricted(peer)),
-        }
+        revoked.iter().any(|peer| holds(slot, peer) || !is_restricted(peer))
     }
 }

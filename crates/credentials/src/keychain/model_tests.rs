@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::tests::{files, id};
+use super::tests::{files, id, secret};
 use super::*;
 
 const NODES: usize = 7;
@@ -22,6 +22,13 @@ struct Node {
     learned: BTreeSet<Fingerprint>,
 }
 
+impl Node {
+    fn mesh_secrets(&self) -> Vec<Secret> {
+        let secrets = self.keychain.secrets();
+        secrets.iter().filter(|secret| secrets.limit(secret.key_id()).is_none()).cloned().collect()
+    }
+}
+
 struct World {
     rng: Rng,
     now: Instant,
@@ -29,13 +36,17 @@ struct World {
     revoked: BTreeSet<usize>,
     /// The revoked node that attacks, and the identities that it has created since.
     attackers: BTreeSet<usize>,
+    /// Nodes that no longer prove the mesh secret, to pass for members of the cluster with its own secret.
+    hidden: BTreeSet<usize>,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let (rng, now) = (Rng::with_seed(seed), Instant::now());
-        let mut world = Self { rng, now, nodes: Vec::new(), revoked: BTreeSet::new(), attackers: BTreeSet::new() };
-        (0..NODES).for_each(|_| world.add(files(&[1], &[]), 0));
+        let (nodes, revoked, attackers, hidden) = Default::default();
+        let mut world = Self { rng, now, nodes, revoked, attackers, hidden };
+        let cluster_secrets: &[u8] = if seed.is_multiple_of(2) { &[] } else { &[2] };
+        (0..NODES).for_each(|_| world.add(files(&[1], cluster_secrets), 0));
         world.run(1);
         world
     }
@@ -79,7 +90,11 @@ impl World {
         };
         let (peers, now) = (reachable.iter().map(view).collect::<Vec<_>>(), self.now);
         let keychain = &mut self.nodes[node].keychain;
-        keychain.observe(&peers, |peer, secret| accepted[usize::from(peer.0[0])].contains(&secret.key_id()));
+        keychain.observe(&peers, |peer, proved| {
+            let peer = usize::from(peer.0[0]);
+            let has_cluster_secret = peer < NODES && *proved == secret(2);
+            has_cluster_secret || accepted[peer].contains(&proved.key_id()) && !self.hidden.contains(&peer)
+        });
         keychain.advance(now, &peers);
         for (other, peer) in reachable.into_iter().zip(&peers) {
             let is_due = !is_linked(other) || self.nodes[node].keychain.is_behind(peer);
@@ -96,7 +111,7 @@ impl World {
     fn run(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.now += Duration::from_secs(4);
-            let key_ids = |node: &Node| node.keychain.secrets().iter().map(Secret::key_id).collect();
+            let key_ids = |node: &Node| node.mesh_secrets().iter().map(Secret::key_id).collect();
             let accepted: Vec<BTreeSet<KeyId>> = self.nodes.iter().map(key_ids).collect();
             let mut order = Vec::from_iter((0..self.nodes.len()).filter(|node| self.nodes[*node].is_up));
             self.rng.shuffle(&mut order);
@@ -117,6 +132,13 @@ impl World {
         self.add(Secrets::new(vec![self.newest(node)]).unwrap(), self.nodes[node].side);
     }
 
+    fn rotate_out_of_the_member_list(&mut self, attacker: usize, victim: usize) {
+        self.hidden.insert(attacker);
+        self.nodes[attacker].keychain.slots[0].keyring.forget(id(attacker));
+        self.rotate(attacker, &[]);
+        self.send(attacker, victim);
+    }
+
     /// Nodes 0 to 3 are never revoked and take the operator's commands.
     fn step(&mut self) {
         let (operator, any) = (self.rng.usize(..4), self.rng.usize(..self.nodes.len()));
@@ -124,7 +146,11 @@ impl World {
             0 if self.nodes[operator].is_up => self.rotate(operator, &[]),
             1 if self.nodes[operator].is_up => {
                 let target = self.rng.usize(4..NODES);
+                if self.attackers.is_empty() && self.can_reach(target, operator) && self.rng.bool() {
+                    self.rotate_out_of_the_member_list(target, operator);
+                }
                 self.rotate(operator, &[id(target)]);
+                assert!(!self.nodes[target].learned.contains(&Fingerprint::of(&self.newest(operator))));
                 self.revoked.insert(target);
                 if self.attackers.is_empty() {
                     self.attackers.insert(target);
@@ -164,10 +190,8 @@ impl World {
     fn check(&mut self, seed: u64) {
         self.nodes.iter_mut().for_each(|node| (node.is_up, node.side) = (true, 0));
         let honest: Vec<usize> = (0..NODES).filter(|node| !self.revoked.contains(node)).collect();
-        let is_settled = |world: &Self| {
-            let expected = Secrets::new(vec![world.newest(0)]).unwrap();
-            honest.iter().all(|node| world.nodes[*node].keychain.secrets() == expected)
-        };
+        let is_settled =
+            |world: &Self| honest.iter().all(|node| world.nodes[*node].mesh_secrets() == [world.newest(0)]);
         let settled = (0..100).find(|_| {
             self.run(1);
             is_settled(self)

@@ -88,6 +88,32 @@ fn revoking_a_holder_of_the_mesh_secret_replaces_the_cluster_secrets_too() {
 }
 
 #[test]
+fn a_node_that_rotates_itself_out_of_the_member_list_still_loses_every_secret() {
+    let mut nodes = [0, 1].map(|number| Keychain::restore(id(number), &files(&[1], &[2, 3]), None).unwrap());
+    nodes.iter_mut().for_each(|node| node.observe(&[0, 1].map(peer), |_, _| true));
+    for slot in [0, 2] {
+        nodes[1].slots[slot].keyring.forget(id(1));
+        nodes[1].slots[slot].keyring.rotate(&[], [50 + slot as u8; 32]);
+    }
+    send(&mut nodes, 1, 0);
+    let stolen = nodes[1].newest();
+    assert_eq!(nodes[0].newest(), stolen);
+    rotate(&mut nodes[0], &[id(1)], 9);
+    assert!(nodes[0].newest().iter().zip(&stolen).all(|(new, old)| new.secret != old.secret));
+}
+
+#[test]
+fn the_operator_can_limit_a_revocation_to_the_secrets_that_list_the_peer() {
+    let replaced = |scope, revoked| {
+        let ([mut node, ..], mut bytes) = (two_clusters(), 9..);
+        node.rotate_in(scope, &[1, 2, 3].map(peer), &[id(revoked)], &mut || [bytes.next().unwrap(); 32]);
+        Vec::from_iter(node.newest().iter().map(|shared| !shared.replaces.is_empty()))
+    };
+    assert_eq!(replaced(Scope::Listed, 3), [false, true]);
+    assert_eq!([replaced(Scope::Listed, 1), replaced(Scope::All, 3)], [[true, true]; 2]);
+}
+
+#[test]
 fn a_cluster_revokes_its_own_nodes_but_no_others() {
     let mut nodes = two_clusters();
     rotate(&mut nodes[2], &[id(1), id(3)], 9);
@@ -123,6 +149,8 @@ fn only_affected_members_can_be_too_old() {
     let peers = [1, 2, 3].map(|number| Peer { statuses: None, ..peer(number) });
     assert_eq!(node.too_old(&peers, &[]), [id(1)]);
     assert_eq!(node.too_old(&peers, &[id(1)]), [id(2), id(3)]);
+    assert_eq!(node.too_old(&peers, &[id(2)]), [id(1), id(3)]);
+    assert_eq!(node.too_old_in(Scope::Listed, &peers[1..], &[id(2)]), [id(3)]);
     assert_eq!(node.too_old(&[1, 2, 3].map(peer), &[id(1)]), []);
 }
 
@@ -144,7 +172,7 @@ fn a_revocation_drops_planted_members_and_no_merge_restores_them() {
         rotate(&mut nodes[3], &[], 9);
         [0, 2].into_iter().for_each(|to| send(&mut nodes, 3, to));
         assert!(nodes[0].offer(id(9)).is_ok());
-        assert_eq!(nodes[0].rotate(&[1, 2, 3].map(peer), &[id(3)], &mut || [20; 32]), [id(9)].into());
+        assert_eq!(nodes[0].rotate_in(Scope::Listed, &[1, 2, 3].map(peer), &[id(3)], &mut || [20; 32]), [id(9)].into());
         if is_concurrent {
             rotate(&mut nodes[2], &[], 29);
         }

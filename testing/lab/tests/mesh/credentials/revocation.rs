@@ -75,6 +75,16 @@ fn a_revoked_node_is_disconnected_and_a_copy_of_its_disk_cannot_rejoin() {
     thief.start().unwrap();
     wait_until("a new member", || first.meshctl(&["peers"]).unwrap().contains("h5"));
     first.meshctl(&["peer", "remove", "--force", "h3"]).unwrap();
+
+    // The command names the secrets that it replaces. Only a flag spares the mesh secret.
+    let replaced = |arguments: &[&str]| {
+        let line = second.meshctl_line(&[&["peer", "revoke", "--force", "--timeout", "90"], arguments].concat());
+        String::from_utf8(second.namespace().output(line).unwrap().stderr).unwrap()
+    };
+    let (before, printed) = (secret_of(second), replaced(&["h4", "--cluster-secret-only"]));
+    assert!(printed.contains("replacing the secret of cluster b\n") && secret_of(second) == before, "{printed}");
+    let printed = replaced(&["h5"]);
+    assert!(printed.contains("replacing the mesh secret, the secret of cluster b\n"), "{printed}");
 }
 
 #[test]
