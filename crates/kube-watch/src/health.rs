@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -37,7 +38,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// The file that `mesh-cluster` keeps rewriting with its health, as JSON, while it has faults or blocks a rollout.
+    /// The file that `mesh-cluster` keeps rewriting with its health, as JSON, while it has faults or warnings, or blocks a rollout.
     #[must_use]
     pub fn sidecar_report(daemon_socket: &Path) -> PathBuf {
         daemon_socket.with_file_name("mesh-cluster.health")
@@ -46,13 +47,28 @@ impl Health {
     /// Reads [`Self::sidecar_report`]. Without a recent one, there are no faults.
     #[must_use]
     pub fn of_sidecar(daemon_socket: &Path) -> Self {
-        let read = || {
-            let file = File::open(Self::sidecar_report(daemon_socket)).ok()?;
-            file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_REPORT_AGE)?;
-            serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()
-        };
-        read().unwrap_or_default()
+        read_report(daemon_socket).unwrap_or_default()
     }
+
+    /// The contents of [`Self::sidecar_report`], with problems that do not make the node unhealthy.
+    #[must_use]
+    pub fn to_report(&self, warnings: &[String]) -> String {
+        serde_json::json!({ "faults": self.faults, "blocks_rollout": self.blocks_rollout, "warnings": warnings })
+            .to_string()
+    }
+
+    /// Reads the warnings in [`Self::sidecar_report`].
+    #[must_use]
+    pub fn warnings_of_sidecar(daemon_socket: &Path) -> Vec<String> {
+        let report = read_report::<serde_json::Value>(daemon_socket).unwrap_or_default();
+        Vec::deserialize(&report["warnings"]).unwrap_or_default()
+    }
+}
+
+fn read_report<T: DeserializeOwned>(daemon_socket: &Path) -> Option<T> {
+    let file = File::open(Health::sidecar_report(daemon_socket)).ok()?;
+    file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_REPORT_AGE)?;
+    serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()
 }
 
 /// Collects the state of several watches.

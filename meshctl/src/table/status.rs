@@ -25,6 +25,7 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     for reason in &response.reasons {
         text.line("", format!("- {reason}"));
     }
+    text.lines("Warning", &report.warnings);
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);

@@ -31,6 +31,10 @@ pub(crate) struct ServiceProxySettings {
     /// Answer load balancers' requests for /healthz on this TCP port; 0 disables it [default: 10256]
     #[arg(long, env = "MESHD_SERVICE_PROXY_HEALTH_PORT", value_name = "PORT")]
     service_proxy_health_port: Option<u16>,
+
+    /// Limit the map elements of all Services, of which one namespace may use a quarter [default: 4194304]
+    #[arg(long, env = "MESHD_SERVICE_PROXY_MAX_ELEMENTS", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1024..))]
+    service_proxy_max_elements: Option<u32>,
 }
 
 /// The settings of a service proxy that is on.
@@ -40,6 +44,12 @@ pub(crate) struct ServiceProxyConfig {
     /// Empty for the addresses of the Node object.
     pub(crate) node_port_ranges: Vec<IpNet>,
     pub(crate) health_port: Option<u16>,
+    pub(crate) max_elements: usize,
+}
+
+impl ServiceProxyConfig {
+    /// Lets one namespace have 10,000 Services with 100 endpoints each.
+    pub(crate) const DEFAULT_MAX_ELEMENTS: usize = 1 << 22;
 }
 
 impl ServiceProxySettings {
@@ -73,6 +83,9 @@ impl ServiceProxySettings {
             server,
             node_port_ranges: self.node_port_address.clone(),
             health_port: Some(self.service_proxy_health_port.unwrap_or(DEFAULT_HEALTH_PORT)).filter(|port| *port != 0),
+            max_elements: self
+                .service_proxy_max_elements
+                .map_or(ServiceProxyConfig::DEFAULT_MAX_ELEMENTS, |count| count as usize),
         }))
     }
 }

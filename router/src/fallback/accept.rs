@@ -34,10 +34,26 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// The tasks of unauthenticated connections with their sources, oldest first.
-#[derive(Default)]
-pub(super) struct Handshakes(VecDeque<(IpAddr, AbortHandle)>);
+pub(crate) struct Handshakes {
+    tasks: VecDeque<(IpAddr, AbortHandle)>,
+    max_total: usize,
+    max_per_source: usize,
+    /// A source at its limit loses its oldest connection, and not the new one.
+    replaces_own: bool,
+}
+
+impl Default for Handshakes {
+    fn default() -> Self {
+        Self { replaces_own: false, ..Self::replacing(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_SOURCE) }
+    }
+}
 
 impl Handshakes {
+    /// Limits that never refuse a connection, for those that are cheap to start.
+    pub(crate) fn replacing(max_total: usize, max_per_source: usize) -> Self {
+        Self { tasks: VecDeque::new(), max_total, max_per_source, replaces_own: true }
+    }
+
     /// Takes one connection, and returns what [`Self::start`] does. No `pause` follows a refusal, or one source could keep
     /// the backlog full.
     pub(super) async fn accept<Pause: Future<Output = ()>>(
@@ -67,18 +83,23 @@ impl Handshakes {
         is_rejected
     }
 
-    /// Calls `spawn` unless the source is at its limit. Returns whether a connection was refused or closed for room.
-    fn start(&mut self, address: IpAddr, spawn: impl FnOnce() -> AbortHandle) -> bool {
+    /// Calls `spawn` unless the connection is refused. Returns whether a connection was refused or closed for room.
+    pub(crate) fn start(&mut self, address: IpAddr, spawn: impl FnOnce() -> AbortHandle) -> bool {
         let source = match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         };
-        self.0.retain(|(_, task)| !task.is_finished());
-        if self.0.iter().filter(|(known, _)| *known == source).count() >= MAX_HANDSHAKES_PER_SOURCE {
+        self.tasks.retain(|(_, task)| !task.is_finished());
+        let is_at_limit = self.tasks.iter().filter(|(known, _)| *known == source).count() >= self.max_per_source;
+        if is_at_limit && !self.replaces_own {
             return true;
         }
-        self.0.push_back((source, spawn()));
-        let evicted = if self.0.len() > MAX_HANDSHAKES { self.0.pop_front() } else { None };
+        self.tasks.push_back((source, spawn()));
+        let oldest = match is_at_limit {
+            true => self.tasks.iter().position(|(known, _)| *known == source),
+            false => (self.tasks.len() > self.max_total).then_some(0),
+        };
+        let evicted = oldest.and_then(|place| self.tasks.remove(place));
         evicted.inspect(|(_, task)| task.abort()).is_some()
     }
 }

@@ -10,7 +10,7 @@
 //! - [`streams`], [`frame`]: established connections
 //! - [`exchange`]: the connection of a joiner, which has a token and no secret
 
-mod accept;
+pub(crate) mod accept;
 mod connect;
 mod error;
 mod exchange;

@@ -101,6 +101,13 @@ impl Node {
         meshwork_kubernetes::Health::of_sidecar(&self.mesh.config().socket)
     }
 
+    /// Problems that do not make the node unhealthy.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
+        let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
+        sidecar.chain(self.health.service_proxy.warnings.iter().cloned()).collect()
+    }
+
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.
     pub(super) fn reasons(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<String> {
         let mut reasons = Vec::from_iter(self.peering.fault());

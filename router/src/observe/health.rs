@@ -35,6 +35,7 @@ pub(crate) enum Measurement {
 pub(crate) struct ProxyHealth {
     pub(crate) summary: Option<ProxySummary>,
     pub(crate) faults: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     pub(crate) blocks_rollout: bool,
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::{NodeObject, Service, Slice};
 use super::plan::{self, Binding, Site};
+use super::quota::{Demand, Quota};
 use crate::services::Frontend;
 
 /// Each address multiplies the elements of every node port.
@@ -49,7 +50,6 @@ struct Entry {
     health_port: Option<u16>,
 }
 
-#[derive(Default)]
 pub(super) struct Catalog {
     site: Site,
     node: Option<NodeObject>,
@@ -65,13 +65,26 @@ pub(super) struct Catalog {
     claims: BTreeMap<Frontend, Vec<Arc<Binding>>>,
     health_checks: HealthChecks,
     service_count: usize,
-    /// Services that lack some of their frontends.
-    oversized: BTreeSet<ObjectKey>,
+    quota: Quota,
 }
 
 impl Catalog {
-    pub(super) fn new(node_name: String) -> Self {
-        Self { site: Site { name: node_name, ..Site::default() }, ..Self::default() }
+    pub(super) fn new(node_name: String, max_elements: usize) -> Self {
+        let (site, quota) = (Site { name: node_name, ..Site::default() }, Quota::new(max_elements));
+        let (node, selected_addresses, listed, entries, owners, dirty, claims, health_checks) = Default::default();
+        Self {
+            site,
+            node,
+            selected_addresses,
+            listed,
+            entries,
+            owners,
+            dirty,
+            claims,
+            health_checks,
+            service_count: 0,
+            quota,
+        }
     }
 
     pub(super) fn on_service(&mut self, event: WatchEvent<Service>) {
@@ -147,6 +160,14 @@ impl Catalog {
         if !self.is_listed() {
             return None;
         }
+        for (key, entry) in self.dirty.iter().filter_map(|key| self.entries.get_key_value(key)) {
+            let demand = entry.service.as_ref().map(|service| Demand {
+                created: service.metadata.creation_timestamp.clone(),
+                elements: plan::elements(service, &entry.slices, &self.site),
+            });
+            self.quota.set(key, demand);
+        }
+        self.dirty.extend(self.quota.settle());
         let (mut before, mut has_new_checks) = (BTreeMap::new(), false);
         for key in std::mem::take(&mut self.dirty) {
             let Some(mut entry) = self.entries.remove(&key) else { continue };
@@ -163,14 +184,9 @@ impl Catalog {
 
     /// Replaces a Service's claims, and records in `before` what was in force at each frontend.
     fn rebind(&mut self, key: &ObjectKey, entry: &mut Entry, before: &mut BTreeMap<Frontend, Option<Arc<Binding>>>) {
-        let planned = entry.service.as_ref().map(|service| plan::bindings(service, &entry.slices, &self.site));
-        let (new, is_complete) = planned.unwrap_or((Vec::new(), true));
-        if is_complete {
-            self.oversized.remove(key);
-        } else {
-            self.oversized.insert(key.clone());
-        }
-        let new = new.into_iter().map(Arc::new).collect();
+        let room = self.quota.grant(key);
+        let new = entry.service.iter().flat_map(|service| plan::bindings(service, &entry.slices, &self.site, room));
+        let new = new.map(Arc::new).collect();
         let old = std::mem::replace(&mut entry.claims, new);
         self.service_count = self.service_count + usize::from(!entry.claims.is_empty()) - usize::from(!old.is_empty());
         for binding in old.iter().chain(&entry.claims) {
@@ -234,18 +250,17 @@ impl Catalog {
         self.node.as_ref().map_or(!self.is_listed(), |node| !node.is_leaving())
     }
 
+    /// Services that lack frontends. They are not faults, or any tenant could make every node unhealthy.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.quota.warnings()
+    }
+
     pub(super) fn fault(&self) -> Option<String> {
         let selected = self.selected_addresses.as_ref().map(BTreeSet::len);
         if self.is_listed() && self.node.is_none() {
             let name = &self.site.name;
             Some(format!(
                 "there is no Node {name}, so node ports and Local traffic policies do not work; set --nickname to this Node's name"
-            ))
-        } else if let Some(ObjectKey { namespace, name }) = self.oversized.first() {
-            let (namespace, limit) = (namespace.as_deref().unwrap_or_default(), plan::MAX_ELEMENTS);
-            Some(format!(
-                "Service {namespace}/{name} needs more than {limit} map elements, so some of its addresses and ports do not \
-                 work; give it fewer of them"
             ))
         } else if selected == Some(0) {
             Some(

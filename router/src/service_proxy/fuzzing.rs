@@ -6,6 +6,7 @@ use meshwork_kubernetes::WatchEvent;
 
 use super::catalog::Catalog;
 use super::objects::{NodeObject, Service, Slice};
+use crate::config::ServiceProxyConfig;
 use crate::datapath::kernel::balancer::Item;
 
 /// Plans a JSON array of a Node, Services and slices, and returns the number of backends. Panics on an element that the
@@ -14,7 +15,7 @@ pub fn plan_service_objects(json: &[u8]) -> usize {
     let Ok((node, services, slices)) = serde_json::from_slice::<(NodeObject, Vec<Service>, Vec<Slice>)>(json) else {
         return 0;
     };
-    let mut catalog = Catalog::new("node".to_owned());
+    let mut catalog = Catalog::new("node".to_owned(), ServiceProxyConfig::DEFAULT_MAX_ELEMENTS);
     [WatchEvent::Put(node), WatchEvent::Listed].into_iter().for_each(|event| catalog.on_node(event));
     services.into_iter().map(WatchEvent::Put).chain([WatchEvent::Listed]).for_each(|event| catalog.on_service(event));
     slices.into_iter().map(WatchEvent::Put).chain([WatchEvent::Listed]).for_each(|event| catalog.on_slice(event));

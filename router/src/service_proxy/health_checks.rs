@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Json;
@@ -17,17 +17,19 @@ use hyper_util::rt::TokioIo;
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::catalog::HealthChecks;
 use super::{Readiness, Shared, lock};
 use crate::config::has_ipv6;
+use crate::fallback::accept::Handshakes;
 use crate::runtime_files;
 
-/// The ports are open to any client, so connections are limited in number, duration and buffer size.
+/// The ports are open to any client, so connections are limited in number, duration and buffer size. At a limit the oldest
+/// connection is closed, so that idle clients cannot delay a check.
 const MAX_CONNECTIONS: usize = 1024;
+const MAX_CONNECTIONS_PER_SOURCE: usize = 256;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_REQUEST_BYTES: usize = 8192;
 
@@ -47,7 +49,7 @@ pub(super) fn load(file: &Path) -> HealthChecks {
 
 /// Keeps a listener on the node's health port and on each Service's. Never returns.
 pub(super) async fn serve(shared: Arc<Shared>, file: PathBuf) {
-    let (mut checks, slots) = (shared.health_checks.subscribe(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+    let (mut checks, connections) = (shared.health_checks.subscribe(), Connections::new(CONNECTION_TIMEOUT));
     let mut listeners = BTreeMap::<u16, JoinHandle<()>>::new();
     loop {
         let ports = Vec::from_iter(checks.borrow().keys().copied().chain(shared.config.health_port));
@@ -59,7 +61,8 @@ pub(super) async fn serve(shared: Arc<Shared>, file: PathBuf) {
             }
             match bind(port) {
                 Ok(listener) => {
-                    let task = accept(listener, port, Arc::clone(&shared), Arc::clone(&slots));
+                    let shared = Arc::clone(&shared);
+                    let task = connections.clone().accept(listener, move |path| respond(&shared, port, path));
                     listeners.insert(port, meshwork_supervisor::spawn("health check listener", task));
                 }
                 Err(error) => {
@@ -100,25 +103,40 @@ fn bind(port: u16) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-async fn accept(listener: TcpListener, port: u16, shared: Arc<Shared>, slots: Arc<Semaphore>) {
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        let slot = Arc::clone(&slots).acquire_owned().await;
-        let shared = Arc::clone(&shared);
-        let answer = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-            std::future::ready(Ok::<_, Infallible>(respond(&shared, port, request.uri().path())))
-        });
-        let mut builder = http1::Builder::new();
-        builder.keep_alive(false).half_close(true).max_buf_size(MAX_REQUEST_BYTES);
-        let connection = builder.serve_connection(TokioIo::new(stream), answer);
-        tokio::spawn(async move {
+/// The open connections of all health ports.
+#[derive(Clone)]
+struct Connections {
+    tasks: Arc<Mutex<Handshakes>>,
+    time_limit: Duration,
+}
+
+impl Connections {
+    fn new(time_limit: Duration) -> Self {
+        Self {
+            tasks: Arc::new(Mutex::new(Handshakes::replacing(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SOURCE))),
+            time_limit,
+        }
+    }
+
+    /// Answers each request with what `respond` returns for its path. Never returns.
+    async fn accept(self, listener: TcpListener, respond: impl Fn(&str) -> Response + Clone + Send + 'static) {
+        loop {
+            let Ok((stream, from)) = listener.accept().await else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let respond = respond.clone();
+            let answer = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+                std::future::ready(Ok::<_, Infallible>(respond(request.uri().path())))
+            });
+            let mut builder = http1::Builder::new();
+            builder.keep_alive(false).half_close(true).max_buf_size(MAX_REQUEST_BYTES);
             // A failure concerns only this client.
-            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
-            drop(slot);
-        });
+            let connection = timeout(self.time_limit, builder.serve_connection(TokioIo::new(stream), answer));
+            lock(&self.tasks).start(from.ip(), || tokio::spawn(connection).abort_handle());
+            // Lets a waiting request be answered before further connections can displace it.
+            yield_now().await;
+        }
     }
 }
 
@@ -143,5 +161,35 @@ fn respond(shared: &Shared, port: u16, path: &str) -> Response {
         }
         "/livez" => (code(is_healthy), Json(json!({ "healthy": is_healthy }))).into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::TcpStream;
+
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_secs(20);
+
+    #[tokio::test]
+    async fn a_check_succeeds_beside_2000_idle_connections() {
+        meshwork_sys::process::raise_open_file_limit().unwrap();
+        let listener = tokio::net::TcpSocket::new_v4().unwrap();
+        listener.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = listener.listen(2048).unwrap();
+        let address = listener.local_addr().unwrap();
+        // No idle connection times out during the test.
+        tokio::spawn(Connections::new(100 * DEADLINE).accept(listener, |_| StatusCode::OK.into_response()));
+        let clients = move || {
+            let _idle = Vec::from_iter((0..2000).map(|_| TcpStream::connect_timeout(&address, DEADLINE).unwrap()));
+            let (mut check, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+            check.set_read_timeout(Some(DEADLINE)).unwrap();
+            check.write_all(b"GET /livez HTTP/1.1\r\n\r\n").unwrap();
+            check.read_to_string(&mut response).unwrap();
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        };
+        tokio::task::spawn_blocking(clients).await.unwrap();
     }
 }

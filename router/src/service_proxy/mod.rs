@@ -3,8 +3,8 @@
 //! It shares nothing with the event loop except a report of its health, and has three threads:
 //!
 //! - `proxy-watch` puts [`objects`] from the [`watches`] into the [`catalog`], and serves the [`health_checks`]
-//! - `proxy-rules`, the [`worker`], has the catalog [`plan`] the Services that changed, and commits the difference that the
-//!   [`ledger`] finds to the table of [`chains`]; it also maintains [`affinity`]
+//! - `proxy-rules`, the [`worker`], has the catalog [`plan`] the Services that changed within their [`quota`], and commits the
+//!   difference that the [`ledger`] finds to the table of [`chains`]; it also maintains [`affinity`]
 //! - `proxy-flows` resets stale UDP [`flows`]
 
 mod affinity;
@@ -17,6 +17,7 @@ pub(crate) mod kube_proxy;
 mod ledger;
 mod objects;
 mod plan;
+mod quota;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -140,8 +141,8 @@ impl ServiceProxy {
         let file = health_checks::file(&config.socket);
         let shared = Arc::new(Shared {
             monitor: Monitor::new(&settings.server),
+            catalog: Mutex::new(Catalog::new(config.nickname.clone(), settings.max_elements)),
             config: settings,
-            catalog: Mutex::new(Catalog::new(config.nickname.clone())),
             wake: Wake::new().map_err(refused)?,
             flows: flows::Queue::default(),
             health_checks: watch::Sender::new(health_checks::load(&file)),
@@ -233,6 +234,7 @@ async fn report(shared: Arc<Shared>, node: NodeHandle) {
 
 fn health(shared: &Shared) -> ProxyHealth {
     let (watches, catalog_fault) = (shared.monitor.health(), lock(&shared.catalog).fault());
+    let warnings = lock(&shared.catalog).warnings();
     let status = lock(&shared.status);
     let waiting =
         (!status.has_rules).then(|| "Services do not work until they have been listed and installed".to_owned());
@@ -247,6 +249,7 @@ fn health(shared: &Shared) -> ProxyHealth {
     ProxyHealth {
         summary: Some(status.summary.clone()),
         faults: faults.map(|fault| format!("service proxy: {fault}")).collect(),
+        warnings: warnings.iter().map(|warning| format!("service proxy: {warning}")).collect(),
         blocks_rollout: watches.blocks_rollout || !status.summary.synced,
     }
 }

@@ -125,21 +125,35 @@ impl Binding {
     }
 }
 
-/// The frontends of a Service in the families of its cluster IPs, and whether all fit in [`MAX_ELEMENTS`].
-pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site) -> (Vec<Binding>, bool) {
-    let (mut bindings, mut room) = (Vec::new(), MAX_ELEMENTS);
-    let sources = SourceRanges::of(service, site);
-    let mut add = |kind: Kind, frontend: Frontend, backends: &Arc<Backends>| -> Option<()> {
+/// The elements that a Service needs, counted only until they exceed [`MAX_ELEMENTS`].
+pub(super) fn elements(service: &Arc<Service>, slices: &[Slice], site: &Site) -> usize {
+    visit_bindings(service, slices, site, MAX_ELEMENTS, drop)
+}
+
+/// The frontends of a Service in the families of its cluster IPs, as far as they fit in `room` elements.
+pub(super) fn bindings(service: &Arc<Service>, slices: &[Slice], site: &Site, room: usize) -> Vec<Binding> {
+    let mut bindings = Vec::new();
+    visit_bindings(service, slices, site, room, |binding| bindings.push(binding));
+    bindings
+}
+
+/// Returns the elements of the bindings that fit, and of the first that does not.
+fn visit_bindings(
+    service: &Arc<Service>,
+    slices: &[Slice],
+    site: &Site,
+    room: usize,
+    mut visit: impl FnMut(Binding),
+) -> usize {
+    let (sources, mut elements) = (SourceRanges::of(service, site), 0);
+    visit_frontends(service, slices, site, |kind, frontend, backends| {
         let sources = sources.as_ref().filter(|_| kind == Kind::LoadBalancer);
         let source_ranges = sources.map(|ranges| ranges[usize::from(frontend.address.is_ipv6())].at(frontend.address));
-        let elements = FRONTEND_ELEMENTS + backends.serving.len() + source_ranges.as_ref().map_or(0, Vec::len);
-        room = room.checked_sub(elements)?;
+        elements += FRONTEND_ELEMENTS + backends.serving.len() + source_ranges.as_ref().map_or(0, Vec::len);
         let (service, backends) = (Arc::clone(service), Arc::clone(backends));
-        bindings.push(Binding { frontend, service, kind, backends, source_ranges });
-        Some(())
-    };
-    let is_complete = visit_frontends(service, slices, site, &mut add).is_some();
-    (bindings, is_complete)
+        (elements <= room).then(|| visit(Binding { frontend, service, kind, backends, source_ranges }))
+    });
+    elements
 }
 
 /// Visits the cluster IPs first, and stops when `add` returns `None`.

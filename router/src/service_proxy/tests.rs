@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::catalog::Catalog;
 use super::ledger::Ledger;
 use super::{MAX_FAILURE_TIME, Readiness, Status};
+use crate::config::ServiceProxyConfig;
 use crate::datapath::kernel::balancer::{Item, Scope, TCP};
 use crate::services::Frontend;
 
@@ -23,7 +24,7 @@ fn gone<K>(name: &str) -> WatchEvent<K> {
 
 /// Of the node `here` in the zone `east`.
 fn catalog() -> Catalog {
-    let mut catalog = Catalog::new("here".to_owned());
+    let mut catalog = Catalog::new("here".to_owned(), ServiceProxyConfig::DEFAULT_MAX_ELEMENTS);
     let metadata = json!({ "labels": { "topology.kubernetes.io/zone": "east" } });
     catalog.on_node(put(json!({ "metadata": metadata, "status": { "addresses": [{ "address": "192.0.2.1" }] } })));
     catalog.on_service(WatchEvent::Listed);
@@ -146,10 +147,50 @@ fn an_oversized_service_keeps_its_cluster_ip_and_is_reported() {
     catalog.on_service(put(service(1, json!({ "externalIPs": addresses }))));
     catalog.on_slice(put(slice("a", 1, 1, vec![json!({}); 250])));
     assert!(catalog.take_changes().unwrap().frontends.len() < 2000);
-    assert!(catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.fault().unwrap().contains("map elements"));
+    assert!(catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.warnings()[0].contains("map elements"));
     catalog.on_slice(gone("a"));
     assert_eq!(catalog.take_changes().unwrap().frontends.len(), 2002);
-    assert_eq!(catalog.fault(), None);
+    assert_eq!((catalog.fault(), catalog.warnings()), (None, Vec::new()));
+}
+
+/// A Service of a tenant that asks for 250,000 elements, with one endpoint slice.
+fn add_large_service(catalog: &mut Catalog, tenant: u8, number: u8) {
+    let addresses = Vec::from_iter((0..248).map(|last| format!("100.{tenant}.{number}.{last}")));
+    let endpoints =
+        Vec::from_iter((0..996).map(|n| json!({ "addresses": [format!("10.33.{}.{}", n / 256, n % 256)] })));
+    let (mut object, mut slice) =
+        (service(number, json!({ "externalIPs": addresses })), slice("a", number, 1, Vec::new()));
+    (object["spec"]["clusterIPs"], slice["endpoints"]) =
+        (json!([format!("10.97.{tenant}.{number}")]), json!(endpoints));
+    slice["metadata"]["name"] = json!(number.to_string());
+    for object in [&mut object, &mut slice] {
+        object["metadata"]["namespace"] = json!(format!("t{tenant}"));
+    }
+    catalog.on_service(put(object));
+    catalog.on_slice(put(slice));
+}
+
+#[test]
+fn tenants_are_limited_and_cannot_displace_a_smaller_namespace() {
+    let mut catalog = catalog();
+    let elements = |catalog: &mut Catalog| {
+        catalog.take_changes();
+        catalog.bindings().map(|binding| 4 + binding.backends.serving.len()).sum::<usize>()
+    };
+    (1..=6).for_each(|number| add_large_service(&mut catalog, 1, number));
+    assert!((1_000_000..=1 << 20).contains(&elements(&mut catalog)), "the limit of a namespace");
+    (2..=9).for_each(|tenant| (1..=6).for_each(|number| add_large_service(&mut catalog, tenant, number)));
+    let mut newest = service(9, json!({}));
+    newest["metadata"]["namespace"] = json!("z");
+    catalog.on_service(put(newest));
+    assert!((3_500_000..=1 << 22).contains(&elements(&mut catalog)), "the limit of all namespaces");
+    let is_served = |address| catalog.binding(frontend(address)).is_some();
+    assert!(["10.96.0.9:80", "192.0.2.1:30009", "100.1.1.247:80", "100.9.1.247:80"].into_iter().all(is_served));
+    assert_eq!(catalog.fault(), None, "a tenant cannot make the node unhealthy");
+    assert!(
+        catalog.warnings()[0].contains("namespace t1")
+            && catalog.warnings()[0].contains("--service-proxy-max-elements")
+    );
 }
 
 #[test]

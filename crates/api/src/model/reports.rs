@@ -44,6 +44,9 @@ pub struct StatusReport {
     /// Native routing; absent while it is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub native_routing: Option<NativeSummary>,
+    /// Problems that need attention but do not make this node unhealthy; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl From<Status> for StatusReport {
@@ -60,6 +63,7 @@ impl From<Status> for StatusReport {
             policy_controller: None,
             service_proxy: None,
             native_routing: None,
+            warnings: Vec::new(),
         }
     }
 }
