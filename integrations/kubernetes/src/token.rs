@@ -48,6 +48,12 @@ pub(crate) fn cluster_secrets(object: &SecretObject) -> Result<Vec<SharedSecret>
     json_value(object, CLUSTER_SECRETS).map(Option::unwrap_or_default)
 }
 
+/// Whether the Secret has a token that has not been redeemed.
+pub(crate) fn is_pending(object: &SecretObject) -> bool {
+    let is_redeemed = value(object, SETTINGS).is_some() && value(object, USED).is_some();
+    !is_redeemed && Token::is_meant(&String::from_utf8_lossy(value(object, JOIN).unwrap_or_default()))
+}
+
 /// Takes the next step of redeeming the Secret's token, and returns the Secret to store. `None` if there is nothing to do. `own` is the
 /// secret on this node's disk.
 pub(crate) async fn advance(
@@ -56,10 +62,10 @@ pub(crate) async fn advance(
     object: &SecretObject,
     own: Option<&Secret>,
 ) -> Result<Option<SecretObject>, ClusterError> {
-    let text = String::from_utf8_lossy(value(object, JOIN).unwrap_or_default());
-    if !Token::is_meant(&text) || value(object, SETTINGS).is_some() && value(object, USED).is_some() {
+    if !is_pending(object) {
         return Ok(None);
     }
+    let text = String::from_utf8_lossy(value(object, JOIN).unwrap_or_default());
     let token = Token::parse(&text).map_err(|error| ClusterError::Token(error.to_string()))?;
     let mut next = object.clone();
     let Some(claim) = json_value::<Claim>(object, CLAIM)? else {

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
+use super::stored_secrets::Findings;
 use crate::files::{PUBLIC, remove, replace};
 use crate::flags::{CniDirectories, NodeArgs};
 use crate::migration::gate::{Gate, Mode};
@@ -29,7 +30,7 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    faults: [watch::Receiver<Option<String>>; 2],
+    (faults, secrets): ([watch::Receiver<Option<String>>; 2], watch::Receiver<Findings>),
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
@@ -49,9 +50,11 @@ pub(super) async fn report(
         if gate.mode(&cni.networks) == Mode::Normal {
             health.faults.extend(conflicting_config(&cni));
         }
-        let has_faults = health.blocks_rollout || !health.faults.is_empty();
-        let written = match (has_faults, has_reported) {
-            (true, _) => replace(&path, serde_json::json!(health).to_string().as_bytes(), PUBLIC),
+        let findings = secrets.borrow().clone();
+        health.faults.extend(findings.faults);
+        let has_problems = health.blocks_rollout || !health.faults.is_empty() || !findings.warnings.is_empty();
+        let written = match (has_problems, has_reported) {
+            (true, _) => replace(&path, health.to_report(&findings.warnings).as_bytes(), PUBLIC),
             (false, true) => remove(&path),
             // During a rollout, the file may be the other pod's.
             (false, false) => Ok(()),
@@ -59,7 +62,7 @@ pub(super) async fn report(
         if let Err(error) = written {
             tracing::warn!(%error, "cannot report the state of the watches to meshd");
         }
-        has_reported = has_faults;
+        has_reported = has_problems;
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -8,12 +8,14 @@
 //! - [`nodes`]: selects dial targets and peers to remove
 //! - [`report`]: publishes the daemon's status as that condition and as events
 //! - [`rotation`]: stores rotated secrets in the Secret
+//! - [`stored_secrets`]: decides what the Secret must contain
 
 mod condition;
 mod health;
 mod nodes;
 mod report;
 mod rotation;
+mod stored_secrets;
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,6 +36,7 @@ use tokio::time::timeout;
 
 use self::nodes::{Nodes, RemovalSchedule};
 use self::report::Reporter;
+use self::stored_secrets::Findings;
 use crate::annotations;
 use crate::cni::Plugins;
 use crate::error::ClusterError;
@@ -113,6 +116,7 @@ async fn follow(
     let is_migrating = !args.migrate_from.is_empty();
     let gate = if is_migrating { Gate::watch(client.clone(), &monitor, &args.place.node) } else { Gate::default() };
     let (cni_fault, latest_cni_fault) = watch::channel(None);
+    let (findings, latest_findings) = watch::channel(Findings::default());
     meshwork_supervisor::spawn(
         "health report",
         health::report(
@@ -121,7 +125,7 @@ async fn follow(
             args.place.clone(),
             args.runtime.clone(),
             args.socket.clone(),
-            [latest_cni_fault, annotation_fault],
+            ([latest_cni_fault, annotation_fault], latest_findings),
             gate.clone(),
         ),
     );
@@ -129,7 +133,8 @@ async fn follow(
         (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
     let (key_ids, latest_key_ids) = watch::channel(Vec::new());
-    let rotations = rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone(), latest_key_ids);
+    let rotations =
+        rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone(), latest_key_ids, findings);
     meshwork_supervisor::spawn("Secret updater", rotations);
     meshwork_supervisor::spawn(
         "export publisher",

@@ -5,13 +5,15 @@ use std::{fs, thread};
 
 use data_encoding::BASE64;
 use meshwork_api::credentials::Tokens;
+use meshwork_api::rotation::Rotation;
 use meshwork_lab::{Binaries, Host, Lab, Progress, eventually};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::pod_network::{config_map, install};
 use crate::policy_input::kubectl;
 use crate::proxy::start_proxy;
 use crate::server::ApiServer;
+use crate::support::wait_until;
 use crate::tools;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
@@ -55,10 +57,10 @@ fn a_cluster_joins_with_a_token_and_its_secret_follows_the_mesh() {
     assert!(settings.contains(r#"other-range = ["10.48.0.0/12"]"#) && !settings.contains("ipam-init"), "{settings}");
     api.delete(&config_map("meshwork", &json!({})));
 
-    the_secret_follows_a_rotation(member, node, &api);
+    the_secret_follows_a_rotation(member, node, lab.host(3), &api);
 }
 
-fn the_secret_follows_a_rotation(member: &Host, node: &Host, api: &ApiServer) {
+fn the_secret_follows_a_rotation(member: &Host, node: &Host, stolen: &Host, api: &ApiServer) {
     let (state, socket) = (node.directory().join("first"), format!("--socket={}", node.socket().display()));
     let daemon = [
         Binaries::find().unwrap().meshd.display().to_string(),
@@ -87,6 +89,36 @@ fn the_secret_follows_a_rotation(member: &Host, node: &Host, api: &ApiServer) {
         let written = fs::read_to_string(node.directory().join(state).join("secret")).unwrap();
         assert_eq!(written.trim(), secret_of(member), "a node that is up to date, one that was offline, and a new one");
     }
+    a_revocation_removes_planted_secrets(member, node, stolen, api);
+}
+
+/// The stolen node makes a secret of its own the primary, and adds a cluster.
+fn a_revocation_removes_planted_secrets(member: &Host, node: &Host, stolen: &Host, api: &ApiServer) {
+    fs::write(stolen.secret(), secret_of(member)).unwrap();
+    stolen.start_with(&["--ipam-range", "10.48.0.0/12", "--ipam-init", "join"]).unwrap();
+    wait_until("the stolen node to join", || member.get::<Rotation>("/v1/secret").unwrap().members == 3);
+    let plant = |data: Value| {
+        let patch = json!({ "stringData": data }).to_string();
+        assert!(
+            kubectl(node, api, &["-n", "kube-system", "patch", "secret", "meshwork", "-p", &patch]).status.success()
+        );
+    };
+    let installed = |state: &str| {
+        let settings = prepare(node, state);
+        ["/secret", "/cluster-secret"].map(|file| settings.matches(file).count())
+    };
+    let clusters = json!([{ "cluster": "planted", "secret": "c7".repeat(32) }]).to_string();
+    plant(json!({ "secret": "b6".repeat(32), "accepted": secret_of(member), "cluster-secrets": clusters }));
+    assert_eq!(installed("before"), [2, 1]);
+
+    member.meshctl(&["peer", "revoke", "h3", "--timeout", "90"]).unwrap();
+    wait_until("the planted secret to be replaced", || stored_secret(node, api) == secret_of(member));
+    assert_eq!(installed("after"), [1, 0]);
+
+    // The first step of a manual rotation is reported, but not undone.
+    plant(json!({ "accepted": "d8".repeat(32) }));
+    wait_until("a warning", || node.meshctl(&["status"]).is_ok_and(|status| status.contains("in key `accepted`")));
+    assert_eq!(installed("manual"), [2, 0]);
 }
 
 /// Applies the Secret and the ConfigMaps as the chart renders them.
