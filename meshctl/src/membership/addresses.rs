@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use anyhow::bail;
 use meshwork_api::client::Client;
 use meshwork_api::model::{
-    Connection, ConnectionState, Connections, DEFAULT_PORT, Direction, Peer, PeerState, Peers, StatusReport,
+    Connection, ConnectionState, Connections, DEFAULT_PORT, Direction, Peer, PeerState, Peers, PeersReport,
+    StatusReport,
 };
 use meshwork_credentials::address::{Scope, ip_of, is_private, only_private};
 use meshwork_identity::MAX_MEMBERS;
@@ -34,8 +35,10 @@ pub(crate) fn choose(client: &Client, report: &StatusReport, given: &[String]) -
     if !given.is_empty() {
         return Ok(given.to_vec());
     }
-    let (Peers { peers, .. }, Connections { connections, .. }) =
+    let (PeersReport { members: Peers { mut peers, .. }, ephemeral, .. }, Connections { connections, .. }) =
         (client.get("/v1/peers")?, client.get("/v1/connections")?);
+    // A token outlives workers, and the cloud gives their addresses to other machines.
+    peers.retain(|peer| peer.is_self || ephemeral.iter().all(|worker| worker.id != peer.id));
     let listeners = report.tcp_fallback.as_ref().map(|fallback| fallback.listeners.clone()).unwrap_or_default();
     let addresses = with_tcp_listeners(ranked(&peers, &connections), listeners);
     if addresses.is_empty() {

@@ -158,7 +158,7 @@ async fn peers(State(services): State<Services>) -> Reply<PeersReport> {
 async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<RemovalReport> {
     let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
-    let peer = services.node.removal_target(peer).await??;
+    let peer = services.node.removal_target(peer, force).await??;
     let already_removed = peers_in(&services, PeerState::Removed).await?.iter().any(|removed| removed.id == peer.id);
     // Repeated nevertheless, because the first remover may have left blocks behind.
     match services.allocator.remove(peer.id, force, timeout).await {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{EphemeralPeer, PeerState, Peers, PeersReport};
-use meshwork_gossip::MemberState;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Store, StoreId};
 
@@ -96,8 +95,8 @@ impl EphemeralNodes {
             .collect();
         // An older release would keep the entries, and its neighbours' digests would never match again.
         let all_forget = || {
-            let mut alive = mesh.gossip().members().filter(|member| member.state == MemberState::Alive);
-            alive.all(|member| mesh.gossip().get::<Lifetimes>(member.id, &()).is_some())
+            let mut may_return = mesh.gossip().members().filter(|member| !mesh.removals().contains(member.id));
+            may_return.all(|member| mesh.gossip().get::<Lifetimes>(member.id, &()).is_some())
         };
         if !gone.is_empty() && all_forget() { gone } else { Vec::new() }
     }

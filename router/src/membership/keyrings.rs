@@ -67,7 +67,8 @@ impl ChangedPeers {
     pub(crate) fn take(&mut self, mesh: &Mesh) -> PeerView {
         let changed = std::mem::take(&mut self.peers);
         let remembered = changed.iter().filter(|peer| mesh.remembered().contains_key(*peer));
-        PeerView::of(mesh, changed.iter().filter_map(|peer| mesh.gossip().member(*peer)), remembered)
+        let members = changed.iter().filter_map(|peer| mesh.gossip().member(*peer));
+        PeerView::of(mesh, members, remembered).with_forgotten(mesh, changed.iter().copied())
     }
 }
 
@@ -83,7 +84,19 @@ pub(crate) struct PeerView {
 impl PeerView {
     pub(crate) fn new(mesh: &Mesh, neighbours: Vec<(PeerId, SocketAddr)>) -> Self {
         let all = Self::of(mesh, mesh.gossip().members(), mesh.remembered().keys());
-        Self { neighbours: neighbours.into_iter().collect(), ..all }
+        Self {
+            neighbours: neighbours.into_iter().collect(),
+            ..all.with_forgotten(mesh, mesh.removals().ever_removed())
+        }
+    }
+
+    /// Adds the removed peers among `ids` that gossip has forgotten, so that they leave the keyrings too.
+    fn with_forgotten(mut self, mesh: &Mesh, ids: impl Iterator<Item = PeerId>) -> Self {
+        let is_known =
+            |id: &PeerId| *id == mesh.me() || mesh.gossip().member(*id).is_some() || mesh.remembered().contains_key(id);
+        let gone = ids.filter(|id| mesh.removals().was_ever_removed(*id) && !is_known(id));
+        self.peers.extend(gone.map(|id| Peer { id, state: Presence::Removed, statuses: None }));
+        self
     }
 
     fn of<'a>(

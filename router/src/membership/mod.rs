@@ -94,6 +94,8 @@ impl Mesh {
         } else if peer != self.me() && self.gossip.latest(peer).is_some() {
             // A peer's entries arrive together, so its record is not merely late.
             self.trust.refuse_without_record(peer);
+        } else if self.gossip.member(peer).is_none() {
+            self.trust.forget(peer);
         }
         match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record, was_member)) {
             Some(mut record) => {

@@ -67,7 +67,7 @@ pub(crate) fn find_id(ids: &BTreeSet<PeerId>, name: &str) -> Result<PeerId, Name
 
 /// Finds the target of `peer remove`, which may be this node. If a host was rebuilt under the name of a lost one, the
 /// unreachable peer is meant until it has been removed.
-pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
+pub(crate) fn find_removal_target(mesh: &Mesh, name: &str, force: bool) -> Result<PeerId, NameError> {
     find_any(mesh, name).or_else(|error| match error {
         NameError::Unknown(_) => {
             let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
@@ -84,6 +84,8 @@ pub(crate) fn find_removal_target(mesh: &Mesh, name: &str) -> Result<PeerId, Nam
             match (&unreachable[..], latest) {
                 (&[peer], _) => Ok(peer),
                 (_, Some(peer)) if others.is_empty() => Ok(peer),
+                // A repeated forced removal must not reach the host that has replaced the peer.
+                (&[], Some(peer)) if force => only_one(name, [others, vec![peer]].concat()),
                 _ => only_one(name, others),
             }
         }

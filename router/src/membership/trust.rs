@@ -227,6 +227,14 @@ impl Trust {
         self.without_record.insert(peer);
     }
 
+    /// Drops what is known about a peer's standing.
+    pub(super) fn forget(&mut self, peer: PeerId) -> Option<Refusal> {
+        self.without_record.remove(&peer);
+        self.cluster_keys.remove(&peer);
+        self.revoked_peers.remove(&peer);
+        self.refused.remove(&peer)
+    }
+
     /// Authenticates a peer, which this node has admitted before if `was_member`. Returns whether its record may be used.
     pub(super) fn admit(
         &mut self,
@@ -236,10 +244,7 @@ impl Trust {
         record: &PeerRecord,
         was_member: bool,
     ) -> bool {
-        self.without_record.remove(&peer);
-        self.cluster_keys.remove(&peer);
-        self.revoked_peers.remove(&peer);
-        let before = self.refused.remove(&peer);
+        let before = self.forget(peer);
         match self.standing(gossip, peer, &record.cluster) {
             Membership::Member(keys) => {
                 if !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()) {

@@ -507,7 +507,7 @@ impl Node {
     }
 
     pub(super) fn endpoints_changed(&mut self) {
-        self.peering.set_own_endpoints(self.endpoints.advertised(self.host.endpoints()));
+        self.peering.set_own_endpoints(self.endpoints.certain(self.host.endpoints()));
         self.dirty.record = true;
     }
 }

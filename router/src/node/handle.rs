@@ -200,7 +200,8 @@ impl NodeHandle {
         fn is_in_service_range(address: IpAddr) -> bool =
             node.mesh.config().service_ranges.iter().any(|range| range.contains(&address));
         fn with_nicknames(text: String) -> String = node.with_names(&text);
-        fn removal_target(name: String) -> Result<model::PeerName, NameError> = node.to_remove(&name);
+        fn removal_target(name: String, force: bool) -> Result<model::PeerName, NameError> =
+            node.removal_target(&name, force);
         fn mesh_links() -> model::MeshLinks = node.mesh_links();
         fn connections() -> model::Connections = node.connections();
         fn connect(target: Target) -> () = node.connect(target);

@@ -206,7 +206,11 @@ impl Node {
 
     /// Resolves the argument of `meshctl peer remove`.
     pub fn to_remove(&self, name: &str) -> Result<PeerName, NameError> {
-        names::find_removal_target(&self.mesh, name).map(|id| self.peer_name(id))
+        self.removal_target(name, false)
+    }
+
+    pub(super) fn removal_target(&self, name: &str, force: bool) -> Result<PeerName, NameError> {
+        names::find_removal_target(&self.mesh, name, force).map(|id| self.peer_name(id))
     }
 
     /// `GET /v1/links`

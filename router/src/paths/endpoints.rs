@@ -117,6 +117,12 @@ impl Endpoints {
         self.advertised(local.to_vec()) != before
     }
 
+    /// The endpoints that are known to be this node's. A reported one may be another member's, if the peer is wrong.
+    pub(crate) fn certain(&self, mut local: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        local.extend(&self.configured);
+        local
+    }
+
     pub(crate) fn advertised(&self, local: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if !self.configured.is_empty() {
             return self.configured.clone();

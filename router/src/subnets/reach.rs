@@ -111,10 +111,13 @@ impl HostRouting {
         let mut is_usable = holders.iter().any(|name| self.default_route(prefix, name).is_some() && self.runs(name));
         for (network, names) in known {
             let Some(part) = intersection(*network, prefix) else { continue };
+            // A VPC's router takes over the subnet of a detached interface. An uplink does not lead to a LAN that is down.
+            let is_detached = names.iter().all(|old| !self.links.contains_key(old));
+            let may_carry = |name: &String| names.contains(name) || is_detached && attached.contains(name);
             let replaces = |route: &HostRoute, name: &String| match part == prefix {
                 _ if route.destination.prefix_len() >= network.prefix_len() => true,
                 true => route.is_specific() && (names.contains(name) || !route.is_main),
-                false => attached.contains(name) || route.is_specific() && !route.is_main,
+                false => may_carry(name) || route.is_specific() && !route.is_main,
             };
             let serving = self.serving(part, replaces);
             reach.guarded.push(part);
@@ -236,6 +239,19 @@ mod tests {
         ] {
             let reach = reach(before, after);
             assert!(!reach.is_withdrawn && reach.outage.is_none(), "{before} to {after}: {reach:?}");
+        }
+    }
+
+    #[test]
+    fn an_uplink_inside_the_prefix_does_not_replace_a_lan_that_is_down() {
+        let (prefix, mut known) = ("10.1.0.0/16".parse().unwrap(), KnownRoutes::new());
+        host("10.1.1.0/24@eth0 10.1.2.0/24@lan").learn(prefix, &mut known);
+        let (lan, mut after) = ("10.1.2.0/24".parse().unwrap(), host("10.1.1.0/24@eth0"));
+        for state in [LinkState::Down, LinkState::NoCarrier, LinkState::Running] {
+            after.links.insert("lan".to_owned(), state);
+            let reach = after.reach(prefix, &known);
+            assert_eq!(reach.outage.map(|(part, _)| part), Some(lan));
+            assert!(reach.guarded.contains(&lan) && !reach.exits.contains(&("eth0".to_owned(), lan)));
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meshwork_api::link::LinkMacs;
 use meshwork_api::model::PathKind;
-use meshwork_api::trace::{MAX_TIMEOUT_S, TraceCause, TraceStage, TraceStep};
+use meshwork_api::trace::{MAX_EXTENDED_TIMEOUT_S, TraceCause, TraceStage, TraceStep};
 use meshwork_dns::Dns;
 use meshwork_sys::inject::Injector;
 use meshwork_sys::netlink::Netlink;
@@ -246,7 +246,7 @@ impl Agent {
 
 /// A duration that a peer has requested.
 pub(super) fn bounded(milliseconds: u32) -> Duration {
-    Duration::from_millis(milliseconds.min(MAX_TIMEOUT_S * 1000).into())
+    Duration::from_millis(milliseconds.min(MAX_EXTENDED_TIMEOUT_S * 1000).into())
 }
 
 async fn blocking<T: Send + 'static>(

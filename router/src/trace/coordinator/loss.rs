@@ -21,8 +21,18 @@ pub(super) struct Finding {
     /// The two ends.
     between: [String; 2],
     remedy: String,
+    weight: Weight,
+}
+
+/// What heavy loss means for the verdict.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Weight {
+    /// It is on the traced path.
+    Fails,
+    /// It is on the way to the source node, and so only explains that node's silence.
+    ExplainsFailure,
     /// Machines outside the mesh may limit the rate of their echo replies, which says nothing about other traffic.
-    is_conclusive: bool,
+    Warns,
 }
 
 impl Finding {
@@ -31,7 +41,7 @@ impl Finding {
     }
 
     pub(super) fn add_to(self, steps: &mut Vec<Step>) {
-        let Self { loss, node, between: [from, to], remedy, is_conclusive } = self;
+        let Self { loss, node, between: [from, to], remedy, weight } = self;
         let is_reachable = TraceReport::new(steps.clone()).verdict == TraceVerdict::Reachable;
         if !loss.is_significant() {
             if let Some(last) = steps.last_mut().filter(|_| is_reachable) {
@@ -41,8 +51,9 @@ impl Finding {
         }
         let step = Step::ok(Stage::Path, &node, format!("{loss} between {from} and {to}"));
         // Heavy loss explains a probe that went missing better than the fault that it was taken for.
-        let explained = steps.pop_if(|last| last.status == TraceStatus::Failed && loss.is_heavy());
-        if explained.is_some() || loss.is_heavy() && is_conclusive {
+        let counts = loss.is_heavy() && weight != Weight::Warns;
+        let explained = steps.pop_if(|last| last.status == TraceStatus::Failed && counts);
+        if explained.is_some() || counts && weight == Weight::Fails {
             steps.push(step.failed(Cause::PacketLoss, remedy));
         } else {
             let place = if is_reachable { steps.len() } else { steps.len().saturating_sub(1) };
@@ -77,7 +88,7 @@ impl Trace<'_> {
                 "check the links and firewalls on the way to {target}, and whether it limits the rate of pings"
             ),
             between: [self.source.label.clone(), target],
-            is_conclusive: evidence.target.is_some() && evidence.subnet.is_none(),
+            weight: if evidence.target.is_some() && evidence.subnet.is_none() { Weight::Fails } else { Weight::Warns },
         })
     }
 
@@ -85,7 +96,7 @@ impl Trace<'_> {
     pub(super) async fn check_loss_to_source(&self) -> Option<Finding> {
         let own = self.directory.nodes.first().map(|own| &own.node).filter(|own| own.id != self.source.node.id)?;
         let finding = self.check_nodes(own, &self.source.node).await.filter(|it| it.loss.is_significant())?;
-        Some(Finding { is_conclusive: false, ..finding })
+        Some(Finding { weight: Weight::ExplainsFailure, ..finding })
     }
 
     async fn check_nodes(&self, from: &PeerName, to: &PeerName) -> Option<Finding> {
@@ -96,7 +107,7 @@ impl Trace<'_> {
             between: [from, to].map(|node| node.nickname.clone()),
             remedy: "find the link between the nodes that drops packets; `meshctl paths -o wide` shows the path and its relays"
                 .to_owned(),
-            is_conclusive: true,
+            weight: Weight::Fails,
         })
     }
 

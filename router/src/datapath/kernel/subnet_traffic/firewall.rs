@@ -103,9 +103,11 @@ fn has_bypass_mark(owner: &str, operator: &str) -> String {
 
 /// Lets marked sockets talk to an accepted range on the underlay. Their inbound packets get the mark too, for the reverse path
 /// filter and for [`drop_spoofed`].
-fn bypass(script: &mut String, tcp_listener: Option<SocketAddr>, Networks { ip, set, .. }: &Networks) {
+fn bypass(script: &mut String, tcp_listener: Option<SocketAddr>, Networks { ip, family, set }: &Networks) {
     let mark = |owner| format!("{owner} mark set {owner} mark & {:#x} | {BYPASS_MARK:#x}", !BYPASS_MASK);
-    let marked = format!("meta iif 0 {} {ip} daddr {set}", has_bypass_mark("meta", "=="));
+    // The listener's answer to a connection that came through the mesh has the mark too, but an overlay source.
+    let marked =
+        format!("meta iif 0 {} {ip} saddr != @overlay{family} {ip} daddr {set}", has_bypass_mark("meta", "=="));
     insert(script, "guard", &format!("{marked} {} accept", mark("ct")));
     let to_listener = tcp_listener.map(|listener| format!("tcp dport {} fib daddr type local", listener.port()));
     for connection in to_listener.into_iter().chain([has_bypass_mark("ct", "==")]) {

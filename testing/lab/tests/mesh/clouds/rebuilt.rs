@@ -51,6 +51,8 @@ fn the_name_of_a_rebuilt_host_means_the_live_peer_once_the_old_one_is_removed() 
             answer.trim() == live.overlay[0].to_string()
         });
     }
+    let error = remover.meshctl(&["peer", "remove", "h3", "--force"]).unwrap_err().to_string();
+    assert!(error.contains("matches several peers"), "{error}");
     let error = remover.meshctl(&["peer", "remove", "h3"]).unwrap_err().to_string();
     assert!(error.contains(&live.id.short()) && !error.contains("several"), "{error}");
     remover.meshctl(&["peer", "revoke", "h3", "--timeout", "90"]).unwrap();
