@@ -52,7 +52,10 @@ fn only_the_event_loop_touches_the_node() {
         let matching = sources.iter().filter(|(_, code)| patterns.iter().any(|pattern| code.contains(pattern)));
         matching.map(|(file, _)| file.as_str()).collect()
     };
-    assert_eq!(files_with(&["impl Node {"]), ["node/dispatch.rs", "node/mod.rs", "node/requests.rs"]);
+    assert_eq!(
+        files_with(&["impl Node {"]),
+        ["node/dispatch.rs", "node/mod.rs", "node/outputs.rs", "node/requests.rs"]
+    );
     assert_eq!(
         files_with(&["&mut Node)", "&mut Node,", "&Node)", "&Node,", ".ask(|", ".ask(move |"]),
         ["node/handle.rs"]

@@ -120,6 +120,10 @@ fn only_the_blocks_and_families_that_the_underlay_routes_are_native() {
         });
     };
     pair.announce();
+    let peer = h1.get::<PathsReport>("/v1/paths").unwrap().native.unwrap().peers.remove(0);
+    for block in peer.routed.iter().chain(&peer.encapsulated).filter(|block| block.addr().is_ipv4()) {
+        sh(lab.fabric().namespace(), &format!("ip route replace {block} via {}", h2.underlay()[0]));
+    }
     sh(lab.fabric().namespace(), &format!("ip route add 10.32.0.0/12 via {}", h1.underlay()[0]));
     wait_for(to, NATIVE);
     expect(lab, client.namespace(), &[to], Seen::Native);
