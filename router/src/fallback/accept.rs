@@ -44,7 +44,12 @@ pub(crate) struct Handshakes {
 
 impl Default for Handshakes {
     fn default() -> Self {
-        Self { replaces_own: false, ..Self::replacing(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_SOURCE) }
+        Self {
+            tasks: VecDeque::new(),
+            max_total: MAX_HANDSHAKES,
+            max_per_source: MAX_HANDSHAKES_PER_SOURCE,
+            replaces_own: false,
+        }
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn start(lab: &str, host: &str) -> Result<()> {
     match host.machine() {
         Some(machine) => drop(machine.run("systemctl start meshwork")?),
         None => {
-            host.start_with(&if name == HostNumber::FIRST { ["--ipam-init", "seed"] } else { ["--peer", &first] })?
+            host.start_with(&if name == HostNumber::FIRST { ["--ipam-init", "seed"] } else { ["--peer", &first] })?;
         }
     }
     eventually(TIMEOUT, &format!("meshd on {name} to answer"), || {

@@ -64,7 +64,9 @@ fn definitions_from_both_sides_of_a_partition_converge_and_keep_their_pods_apart
     let [one, two] = [1, 2].map(|number| lab.host(number));
     // Each node takes half of this prefix, so that both can lease from it while they are apart.
     one.meshctl(&["pool", "create", "spread", "10.40.0.0/25"]).unwrap();
-    Pod::attach(two, "spread", &["--pool", "spread"]).detach();
+    for host in [one, two] {
+        Pod::attach(host, "spread", &["--pool", "spread"]).detach();
+    }
     one.meshctl(&["pool", "remove", "spread", "--force"]).unwrap();
     wait_for_pools(two, &[]);
 

@@ -79,7 +79,8 @@ fn the_settings_reference_is_current() {
 
 #[test]
 fn troubleshooting_quotes_existing_status_reasons() {
-    let code = ["router/src", "ipam/src", "dns/src", "crates"].map(|path| source(&repository().join(path))).concat();
+    let paths = ["router/src", "ipam/src", "dns/src", "crates", "integrations/kubernetes/src"];
+    let code = paths.map(|path| source(&repository().join(path))).concat();
     let mut quoted = troubleshooting_keys("Status reasons");
     quoted.retain(|fragment| !code.contains(fragment));
     assert!(quoted.is_empty(), "troubleshooting.md quotes messages that are not in the code: {quoted:#?}");
