@@ -21,6 +21,7 @@
 
 pub mod api;
 mod bgp;
+mod bypass;
 mod compat;
 pub mod config;
 #[doc(hidden)]
@@ -38,6 +39,7 @@ mod health;
 pub mod ipam;
 mod listener;
 pub mod log;
+mod loss;
 mod membership;
 mod multicast;
 pub mod node;

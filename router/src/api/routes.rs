@@ -132,6 +132,7 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.bgp = services.node.bgp().await?.summary();
     report.native_routing = services.node.native_routing().await?;
     report.vpc_routes = services.node.vpc_routes().await?;
+    report.warnings = services.node.warnings().await?;
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {
@@ -157,7 +158,7 @@ async fn peers(State(services): State<Services>) -> Reply<PeersReport> {
 async fn remove_peer(State(services): State<Services>, Body(request): Body<Removal>) -> Reply<RemovalReport> {
     let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
-    let peer = services.node.removal_target(peer).await??;
+    let peer = services.node.removal_target(peer, force).await??;
     let already_removed = peers_in(&services, PeerState::Removed).await?.iter().any(|removed| removed.id == peer.id);
     // Repeated nevertheless, because the first remover may have left blocks behind.
     match services.allocator.remove(peer.id, force, timeout).await {

@@ -7,13 +7,14 @@ use std::time::Duration;
 use meshwork_credentials::address::Scope;
 use meshwork_wire::PeerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::error::TcpError;
 use super::handshake::{Authenticated, Handshaker, Identified, TlsClient};
+use crate::bypass;
 use crate::config::{DEFAULT_PORT, Proxy, Target};
 
 /// For each round trip: the TCP handshake, a proxy's answer, the TLS handshake and the proof of the secret.
@@ -119,13 +120,13 @@ pub(super) fn is_remote(address: IpAddr) -> bool {
 }
 
 async fn open(target: &Target, is_from_member: bool) -> io::Result<TcpStream> {
-    let addresses = lookup_host((target.host.as_str(), target.port)).await?;
+    let addresses = bypass::resolve(&target.host, target.port).await?.into_iter();
     let addresses = addresses.filter(|address| !is_from_member || is_remote(address.ip())).take(MAX_ADDRESSES);
     let mut attempts = JoinSet::new();
     for (turn, address) in (0..).zip(addresses) {
         attempts.spawn(async move {
             sleep(STAGGER * turn).await;
-            TcpStream::connect(address).await.map_err(|error| (turn, error))
+            bypass::connect(address).await.map_err(|error| (turn, error))
         });
     }
     first_success(attempts).await.map_err(|error| error.unwrap_or_else(|| io::Error::other("no usable address")))

@@ -37,7 +37,7 @@ use crate::peering::manager;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
-use crate::subnets::Advertisements;
+use crate::subnets::{Advertisements, RouteSites};
 
 impl Node {
     pub(super) fn handle_gossip_event(&mut self, now: Instant, event: Event) {
@@ -115,6 +115,10 @@ impl Node {
     }
 
     fn store_changed(&mut self, now: Instant, store: StoreId, origin: PeerId) {
+        // A peer without a record causes no change of that store, but must be refused too.
+        if store != Peers::ID && self.mesh.record(origin).is_none() && self.mesh.reload_record(origin) {
+            self.admission_changed(now, origin);
+        }
         match store {
             Peers::ID | Affiliations::ID => {
                 if self.mesh.reload_record(origin) {
@@ -157,7 +161,7 @@ impl Node {
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
             NativeRecords::ID => self.dirty.paths |= self.native.is_enabled(),
-            Advertisements::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
+            Advertisements::ID | RouteSites::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
             PoolDefinitions::ID | PoolMembers::ID => self.dirty.paths |= self.pools.peer_changed(&self.mesh, origin),
             Names::ID => self.zone.node_changed(origin),
@@ -503,7 +507,7 @@ impl Node {
     }
 
     pub(super) fn endpoints_changed(&mut self) {
-        self.peering.set_own_endpoints(self.endpoints.advertised(self.host.endpoints()));
+        self.peering.set_own_endpoints(self.endpoints.certain(self.host.endpoints()));
         self.dirty.record = true;
     }
 }

@@ -154,6 +154,7 @@ impl NodeHandle {
         fn status() -> model::Status = node.status();
         fn readiness() -> (model::Status, bool) =
             (node.status(), node.blocks_rollout() || node.health.service_proxy.blocks_rollout);
+        fn warnings() -> Vec<String> = node.warnings();
         fn service_proxy() -> Option<ProxySummary> = node.health.service_proxy.summary.clone();
         fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths_report(), node.names_counted(), node.work());
@@ -199,7 +200,8 @@ impl NodeHandle {
         fn is_in_service_range(address: IpAddr) -> bool =
             node.mesh.config().service_ranges.iter().any(|range| range.contains(&address));
         fn with_nicknames(text: String) -> String = node.with_names(&text);
-        fn removal_target(name: String) -> Result<model::PeerName, NameError> = node.to_remove(&name);
+        fn removal_target(name: String, force: bool) -> Result<model::PeerName, NameError> =
+            node.removal_target(&name, force);
         fn mesh_links() -> model::MeshLinks = node.mesh_links();
         fn connections() -> model::Connections = node.connections();
         fn connect(target: Target) -> () = node.connect(target);
@@ -236,7 +238,7 @@ impl NodeHandle {
         fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
         fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
-        fn publish_tokens(records: Vec<(TokenId, TokenRecord)>) -> () =
+        fn publish_tokens(records: Vec<(TokenId, TokenRecord, bool)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);
         fn join_settings(cluster: Option<String>) -> Result<JoinSettings, String> =
             tokens::join_settings(&node.mesh, cluster);

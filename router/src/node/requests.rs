@@ -101,6 +101,13 @@ impl Node {
         meshwork_kubernetes::Health::of_sidecar(&self.mesh.config().socket)
     }
 
+    /// Problems that do not make the node unhealthy.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
+        let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
+        sidecar.chain(self.health.service_proxy.warnings.iter().cloned()).collect()
+    }
+
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.
     pub(super) fn reasons(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<String> {
         let mut reasons = Vec::from_iter(self.peering.fault());
@@ -199,7 +206,11 @@ impl Node {
 
     /// Resolves the argument of `meshctl peer remove`.
     pub fn to_remove(&self, name: &str) -> Result<PeerName, NameError> {
-        names::find_removal_target(&self.mesh, name).map(|id| self.peer_name(id))
+        self.removal_target(name, false)
+    }
+
+    pub(super) fn removal_target(&self, name: &str, force: bool) -> Result<PeerName, NameError> {
+        names::find_removal_target(&self.mesh, name, force).map(|id| self.peer_name(id))
     }
 
     /// `GET /v1/links`

@@ -22,17 +22,17 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/clusters", "List clusters").returns::<model::Clusters>();
     api.post("/v1/clusters/remove", "Revoke a cluster").body::<model::ClusterName>().returns::<model::RevokedCluster>();
     api.post("/v1/clusters/admit", "Readmit a revoked cluster").body::<model::ClusterName>().returns::<model::Done>();
-    api.get("/v1/tokens", "List join tokens").returns::<credentials::Tokens>();
+    api.get("/v1/tokens", "List join tokens").returns::<credentials::TokenList>();
     api.post("/v1/tokens", "Create a join token")
-        .body::<credentials::TokenRequest>()
-        .returns::<credentials::CreatedToken>();
+        .body::<credentials::TokenOptions>()
+        .returns::<credentials::NewToken>();
     api.post("/v1/tokens/revoke", "Revoke a join token")
         .body::<credentials::TokenRevocation>()
         .returns::<model::Done>();
     api.get("/v1/secret", "Show the progress of secret rotation").returns::<rotation::Rotation>();
     api.post("/v1/secret/rotate", "Start a secret rotation, optionally revoking peers")
-        .body::<rotation::RotationRequest>()
-        .returns::<rotation::RotationStarted>();
+        .body::<rotation::RotationOptions>()
+        .returns::<rotation::RotationReport>();
     api.post("/v1/secret/export", "Return the newest secrets (used by mesh-cluster)")
         .body::<model::Done>()
         .returns::<rotation::ExportedSecrets>();
