@@ -11,7 +11,10 @@ use crate::support::wait_until;
 
 /// Two hosts with the pods `web` and `db`, the second of which listens on port 80.
 fn mesh(name: &str, link: Link) -> (Lab, [Pod; 2], TcpListener) {
-    let lab = Lab::build(name).unwrap().hosts(2).link(2, link).up().unwrap();
+    let lab = Lab::build(name).unwrap().hosts(2).link(2, link).without_daemons().unwrap();
+    lab.hosts().iter().for_each(|host| host.start().unwrap());
+    // Joining takes about ten round trips.
+    lab.wait_until_ready(Duration::from_secs(120)).unwrap();
     let pods = [lab.host(1).pod("web").unwrap(), lab.host(2).pod("db").unwrap()];
     let listener = pods[1].namespace().run(|| TcpListener::bind(("::", 80))).unwrap().unwrap();
     wait_until("a trace to db", || lab.host(1).meshctl(&["trace", "web", "db"]).is_ok());

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::thread;
+use std::time::Duration;
 
 use meshwork_api::model::{Ipam, MeshLinks, PeerState, PeersReport, Status};
 use meshwork_lab::{Builder, Host, Lab, figure};
@@ -100,7 +102,18 @@ fn replace_permanent_hosts(name: &str, generations: u16) {
         let newcomer = join(&lab, number, alive[1], &[]);
         alive.push(number);
         wait_for_ping(&newcomer.pod("new").unwrap(), &other.pod(&format!("old{generation}")).unwrap());
-        wait(newcomer, "a share of the range", || ipam(newcomer).summary.owned > RANGE_SIZE / 128);
+        // Space is passed on after a death is noticed, so a host that dies seconds after another takes more with it.
+        for host in alive.iter().map(|number| lab.host(*number)) {
+            wait(host, "the death to be noticed", || {
+                peers(host).members.peers.iter().filter(|peer| peer.state == PeerState::Alive).count() == alive.len()
+            });
+        }
+        wait(newcomer, "a settled share of the range", || {
+            let before = ipam(newcomer).peers;
+            thread::sleep(Duration::from_secs(1));
+            let after = ipam(newcomer);
+            after.peers == before && after.summary.owned > RANGE_SIZE / 128
+        });
     }
     let left: u64 = alive.iter().map(|number| ipam(lab.host(*number)).summary.owned).sum();
     figure(format_args!("{left} addresses reachable after {generations} replacements"));
