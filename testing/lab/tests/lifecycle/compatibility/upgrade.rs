@@ -209,7 +209,8 @@ fn rolling_takeover(name: &str, flags: &[&str], path: PathKind) {
     // The last step is a rollback.
     for (number, daemon) in [(1, current.clone()), (2, current), (1, released("meshd"))] {
         let host = lab.host(number);
-        let before = stored_state(host).unwrap();
+        // An upgraded node spreads its free blocks, so only the rest of its state stays the same.
+        let before = state_without_blocks(host).unwrap();
         installations.install(number, daemon);
         let take_over = || {
             host.take_over()?;
@@ -222,7 +223,7 @@ fn rolling_takeover(name: &str, flags: &[&str], path: PathKind) {
             assert!(flow.sent > 0 && (flow.lost, flow.doubled) == (0, 0), "takeover on h{number}: {flow:?}");
         }
         figure(format!("takeover on h{number} on a {path:?} path: 0 of {} datagrams lost", udp.sent + udp_back.sent));
-        wait_until("the state before the upgrade", || stored_state(host), |after| *after == before);
+        wait_until("the state before the upgrade", || state_without_blocks(host), |after| *after == before);
         assert_working(&lab, &pods);
     }
 }
@@ -241,13 +242,19 @@ fn a_takeover_from_the_release_loses_no_vxlan_packet() {
 
 /// What the API reports of a node's database.
 fn stored_state(host: &Host) -> meshwork_lab::Result<Vec<String>> {
+    let (mut state, Ipam { peers, .. }) = (state_without_blocks(host)?, host.get("/v1/ipam")?);
+    state.extend(peers.iter().filter(|owner| owner.owned > 0).map(|owner| format!("{} {:?}", owner.id, owner.parts)));
+    state.sort();
+    Ok(state)
+}
+
+fn state_without_blocks(host: &Host) -> meshwork_lab::Result<Vec<String>> {
     let Status { peer, overlay, exposed, .. } = host.get("/v1/status")?;
-    let Ipam { peers, leases, .. } = host.get("/v1/ipam")?;
+    let Ipam { leases, .. } = host.get("/v1/ipam")?;
     let DnsRecords { entries, .. } = host.get("/v1/dns")?;
     let Services { services, .. } = host.get("/v1/services")?;
     let Clusters { clusters, .. } = host.get("/v1/clusters")?;
     let mut state = vec![format!("{peer:?} {overlay:?} exposed: {exposed}")];
-    state.extend(peers.iter().filter(|owner| owner.owned > 0).map(|owner| format!("{} {:?}", owner.id, owner.parts)));
     state.extend(leases.iter().map(|lease| format!("{} {:?} {:?}", lease.sandbox, lease.pod, lease.addresses)));
     state.extend(entries.iter().filter(|entry| entry.given).map(|entry| format!("{entry:?}")));
     state.extend(services.iter().map(|service| format!("{service:?}")));
