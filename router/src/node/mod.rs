@@ -9,6 +9,7 @@
 //! - [`batching`]: how long changes are collected in a large mesh
 //! - [`dispatch`]: which components each event concerns
 //! - [`outputs`]: the state that is derived from the components
+//! - [`status`]: health, counters and events
 //! - [`requests`]: what the API and background tasks can ask, through a [`NodeHandle`]
 
 mod batching;
@@ -21,6 +22,7 @@ mod outputs;
 mod parts;
 mod requests;
 mod retry_limiter;
+mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
