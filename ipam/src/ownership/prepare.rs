@@ -152,6 +152,12 @@ impl PreparePhase {
         self.promises.values().filter_map(|promise| promise.deed.as_ref()).max_by_key(|deed| deed.rank())
     }
 
+    /// The owner's own latest write among the promises. A remover's write can outrank it without having seen it.
+    pub(crate) fn latest_by_owner(&self) -> Option<&OwnershipRecord> {
+        let records = self.promises.values().filter_map(|promise| promise.deed.as_ref());
+        records.filter(|record| record.ballot.writer == self.owner).max_by_key(|record| record.rank())
+    }
+
     /// The unpublished blocks of the nodes that promised.
     pub(crate) fn unpublished(&self) -> impl Iterator<Item = (PeerId, &(Ipv4Net, RingBlock))> {
         self.promises.iter().flat_map(|(peer, promise)| promise.untold.iter().map(|part| (*peer, part)))

@@ -152,6 +152,13 @@ impl OwnershipRecord {
         is_short && self.block_count() <= MAX_RECORD_BLOCKS && self.witnesses.len() <= WITNESSES
     }
 
+    /// Whether a record with the contents of both is within the limits.
+    pub(crate) const fn fits_with(&self, other: &Self) -> bool {
+        self.given.len() + other.given.len() <= MAX_TRANSFERS
+            && self.taken.len() + other.taken.len() <= MAX_RECEIPTS
+            && self.block_count() + other.block_count() <= MAX_RECORD_BLOCKS
+    }
+
     pub(crate) const fn is_empty(&self) -> bool {
         self.owned.is_empty() && self.given.is_empty() && self.taken.is_empty()
     }

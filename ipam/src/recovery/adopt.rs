@@ -34,13 +34,21 @@ pub(super) fn adopt_record(
     if was_removed {
         out.changes.push(Change::PutDoubts(generation_after_removal(view.snapshot)));
     }
-    let Some(latest) = later.filter(|latest| !(was_removed && ring_shows_removal(view, latest, &local))) else {
+    let keeps_record = |latest: &OwnershipRecord| {
+        was_removed && ring_shows_removal(view, latest) && latest.given.is_empty() && local.deed.given.is_empty()
+    };
+    let Some(latest) = later.filter(|latest| !keeps_record(latest)) else {
         let record = OwnershipRecord { ballot, write: 1, ..writer.draft(&local.deed, stored, &[]) };
         return store_record(view, record, local.anchors, local.in_transit, out);
     };
     warn!(round = latest.ballot.round, "adopting a later ownership record from this node's witnesses");
-    let (new, receipts) =
-        if was_removed { Default::default() } else { received_since(view.snapshot, received, latest, &local.deed) };
+    let (new, receipts) = match was_removed {
+        true if ring_shows_removal(view, latest) && latest.fits_with(&local.deed) => {
+            unlisted(view.snapshot, latest, &local.deed, |_, held| held.is_published())
+        }
+        true => Default::default(),
+        false => received_since(view.snapshot, received, latest, &local.deed),
+    };
     let uncommitted = new.keys().copied().collect();
     let mut blocks = blocks_from(view, latest);
     blocks.extend(new);
@@ -57,11 +65,10 @@ pub(super) fn adopt_record(
     store_record(view, record, latest.witnesses.clone(), uncommitted, out);
 }
 
-/// Whether gossip shows all that a remover took, so that the node can keep its own record and yield just that. The
+/// Whether gossip shows what a remover has finished taking, so that the node can keep its blocks and yield just that. The
 /// remover's record lacks the blocks that the node received without its witnesses.
-fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord, local: &LocalRecord) -> bool {
-    let is_known = view.peers.removal_ballot(view.me).is_some_and(|ballot| ballot >= removers.ballot);
-    !view.is_strict() && is_known && removers.given.is_empty() && local.deed.given.is_empty()
+fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord) -> bool {
+    !view.is_strict() && view.peers.removal_ballot(view.me).is_some_and(|ballot| ballot >= removers.ballot)
 }
 
 /// The copy among the promises that overrides the local record, if any.
@@ -90,17 +97,29 @@ fn received_since(
     latest: &OwnershipRecord,
     local: &OwnershipRecord,
 ) -> (BTreeMap<Ipv4Net, HeldBlock>, Vec<Receipt>) {
-    let listed = || latest.owned.iter().map(|block| block.prefix).chain(latest.given.iter().map(|open| open.prefix));
-    let new = snapshot.owned_blocks().filter(|(prefix, held)| {
-        let (first, last) = span(*prefix);
+    unlisted(snapshot, latest, local, |prefix, held| {
+        let (first, last) = span(prefix);
         let is_received = received.overlapping(first, last).any(|span| span.0 <= first && last <= span.1);
         // An earlier incarnation that accepted the same transfer but no longer owns the block has passed it on.
         let is_passed_on = latest.taken.iter().any(|receipt| {
-            overlap(receipt.prefix, *prefix) && (receipt.order == held.order() || local.taken.contains(receipt))
+            overlap(receipt.prefix, prefix) && (receipt.order == held.order() || local.taken.contains(receipt))
         });
-        is_received && !is_passed_on && !listed().any(|other| overlap(other, *prefix))
-    });
-    let blocks: BTreeMap<Ipv4Net, HeldBlock> = new.map(|(prefix, held)| (prefix, held.clone())).collect();
+        held.holding == BlockState::Owned && is_received && !is_passed_on
+    })
+}
+
+/// The stored blocks that `latest` does not list and that are to be kept, and their receipts.
+fn unlisted(
+    snapshot: &Snapshot,
+    latest: &OwnershipRecord,
+    local: &OwnershipRecord,
+    is_kept: impl Fn(Ipv4Net, &HeldBlock) -> bool,
+) -> (BTreeMap<Ipv4Net, HeldBlock>, Vec<Receipt>) {
+    let listed = || latest.owned.iter().map(|block| block.prefix).chain(latest.given.iter().map(|open| open.prefix));
+    let is_listed = |prefix| listed().any(|other| overlap(other, prefix));
+    let held = snapshot.parts.iter().map(|(prefix, held)| (*prefix, held));
+    let kept = held.filter(|(prefix, held)| !is_listed(*prefix) && is_kept(*prefix, held));
+    let blocks: BTreeMap<Ipv4Net, HeldBlock> = kept.map(|(prefix, held)| (prefix, held.clone())).collect();
     let receipts = local.taken.iter().filter(|receipt| blocks.keys().any(|prefix| overlap(*prefix, receipt.prefix)));
     let receipts = receipts.filter(|receipt| !latest.taken.contains(receipt)).copied().collect();
     (blocks, receipts)

@@ -17,6 +17,7 @@ use crate::removal::automatic::Trigger;
 use crate::removal::evidence::{
     confirms, covers_unwitnessed_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
 };
+use crate::removal::reclaim::missed_blocks;
 use crate::removal::write::{CommittedWrite, Evidence, WritePhase};
 use crate::snapshot::Change;
 use crate::view::View;
@@ -255,7 +256,9 @@ impl PendingRemoval {
         // A repeated removal looks for blocks that the witnesses did not know of.
         let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
         let is_justified = self.trigger.is_none_or(|trigger| confirms(view, peer, prepare, trigger));
-        let evidence = if has_quorum && is_justified && covers_unwitnessed_writes(view, peer, prepare) {
+        let is_complete =
+            || covers_unwitnessed_writes(view, peer, prepare) && missed_blocks(view, peer, prepare).is_empty();
+        let evidence = if has_quorum && is_justified && is_complete() {
             Evidence::Quorum
         } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
             self.restart();

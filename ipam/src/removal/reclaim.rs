@@ -1,11 +1,12 @@
 //! Computes the successive writes that empty a removed peer's record.
 
-use meshwork_wire::{Order, PeerId};
+use meshwork_wire::{Order, PeerId, Version};
 
 use crate::RingId;
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Block, MAX_RECORD_BLOCKS, MAX_TRANSFERS, OwnershipRecord, Transfer};
 use crate::ownership::writer::RecordWriter;
+use crate::removal::write::Evidence;
 use crate::ring::blocks::{sign_entry, still_owned, superseding_entry};
 use crate::transfer::Transfers;
 use crate::view::View;
@@ -15,8 +16,13 @@ use crate::view::View;
 const RECLAIM_EPOCHS: u32 = 2;
 
 /// The latest record under this node's ballot, without the blocks that other nodes now own.
-pub(super) fn first_write(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, has_quorum: bool) -> OwnershipRecord {
-    let ballot = prepare.ballot();
+pub(super) fn first_write(
+    view: &View<'_>,
+    peer: PeerId,
+    prepare: &PreparePhase,
+    evidence: Evidence,
+) -> OwnershipRecord {
+    let (ballot, has_quorum) = (prepare.ballot(), evidence == Evidence::Quorum);
     let latest = prepare.latest().cloned().unwrap_or_else(|| OwnershipRecord::empty(ballot));
     // A strict quorum knows every transfer. Otherwise, only the recipient may know.
     let uncommitted =
@@ -24,8 +30,9 @@ pub(super) fn first_write(view: &View<'_>, peer: PeerId, prepare: &PreparePhase,
     // Gossip may be stale, so it is used only if the record may be incomplete.
     let has_ring = latest.ring != RingId::default();
     let published = if has_quorum && has_ring { Vec::new() } else { published_blocks(view, peer, has_quorum) };
+    let missed = if evidence == Evidence::Unanimous { missed_blocks(view, peer, prepare) } else { Vec::new() };
     let mut owned: Vec<Block> = Vec::new();
-    for block in latest.owned.iter().copied().chain(published) {
+    for block in latest.owned.iter().copied().chain(published).chain(missed) {
         let given = latest.given.iter().map(|transfer| transfer.prefix).filter(|_| !latest.owned.contains(&block));
         let rest = still_owned(view, peer, block, &uncommitted, owned.iter().map(|block| block.prefix).chain(given));
         // Blocks that do not fit stay in the ring, where the scan for leftovers finds them.
@@ -37,6 +44,29 @@ pub(super) fn first_write(view: &View<'_>, peer: PeerId, prepare: &PreparePhase,
     let given = latest.given.iter().map(sign).collect();
     let ring = if owned.is_empty() || has_ring { latest.ring } else { view.ring.id().unwrap_or_default() };
     OwnershipRecord { ballot, write: 1, ring, owned, given, ..latest }
+}
+
+/// The blocks that only a record of the peer lists which an earlier removal outranks. A peer that runs on after its removal
+/// stores such records. An unreachable remover may hold the blocks instead, so taking them needs the promises of all nodes.
+pub(super) fn missed_blocks(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> Vec<Block> {
+    let removers = prepare.latest().filter(|latest| latest.ballot.writer != peer && !view.is_strict());
+    let Some((removers, own)) = removers.zip(prepare.latest_by_owner()) else { return Vec::new() };
+    let uncommitted = view.ring.remote().uncommitted(prepare.unpublished());
+    let unaccounted = |block: Block| {
+        let listed = recorded_blocks(removers).map(|block| block.prefix);
+        still_owned(view, peer, block, &uncommitted, listed).into_iter().map(move |prefix| Block { prefix, ..block })
+    };
+    recorded_blocks(own).flat_map(unaccounted).collect()
+}
+
+/// A record's blocks, including those of open transfers. These get the version before the transfer, so that a recipient
+/// that has accepted one supersedes it.
+fn recorded_blocks(record: &OwnershipRecord) -> impl Iterator<Item = Block> {
+    let offered = record.given.iter().map(|Transfer { prefix, part, .. }| {
+        let version = Version { counter: part.version.counter.saturating_sub(1), ..part.version };
+        Block { prefix: *prefix, epoch: part.epoch, version }
+    });
+    record.owned.iter().copied().chain(offered)
 }
 
 /// The blocks that a peer published itself. Those that it never published return to their donors.

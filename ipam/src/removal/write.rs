@@ -54,7 +54,7 @@ pub(super) struct WritePhase {
 
 impl WritePhase {
     pub(super) fn new(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, evidence: Evidence) -> Self {
-        let record = first_write(view, peer, prepare, evidence == Evidence::Quorum);
+        let record = first_write(view, peer, prepare, evidence);
         let (replicas, accept) = (prepare.replicas(), AcceptPhase::default());
         Self { peer, record, evidence, replicas, accept, is_committed: false, resolved_at: None }
     }

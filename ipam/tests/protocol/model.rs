@@ -63,16 +63,28 @@ fn a_majority_removes_the_dead_after_earlier_removals_are_forgotten() {
     run_generated(schedules().div_ceil(10), turnover);
 }
 
-/// Two ephemeral nodes join at the start. Silence removes them even while they run, which allows duplicates in their blocks.
+/// A schedule in which two ephemeral nodes join at the start.
+fn with_ephemeral_nodes(seed: u64) -> Schedule {
+    let mut schedule = Schedule::generate(FaultModel::Safe, seed, 500);
+    let workers = schedule.inits.drain(schedule.inits.len().saturating_sub(2).max(1)..).count();
+    schedule.steps.splice(..0, vec![Step { action: Action::JoinEphemeral(0), seed }; workers]);
+    Schedule { settings: Settings::AVAILABLE, ..schedule }
+}
+
+/// Silence removes ephemeral nodes even while they run, which allows duplicates in their blocks.
 #[test]
 fn ephemeral_nodes_endanger_only_their_own_blocks() {
-    let stats = run_generated(schedules().div_ceil(10), |seed| {
-        let mut schedule = Schedule::generate(FaultModel::Safe, seed, 500);
-        let workers = schedule.inits.drain(schedule.inits.len().saturating_sub(2).max(1)..).count();
-        schedule.steps.splice(..0, vec![Step { action: Action::JoinEphemeral(0), seed }; workers]);
-        Schedule { settings: Settings::AVAILABLE, ..schedule }
-    });
+    let stats = run_generated(schedules().div_ceil(10), with_ephemeral_nodes);
     assert!(stats.transfers > 0 && stats.granted > 0, "{stats:?}");
+}
+
+/// In this schedule a node drains into an ephemeral one, which the other side of a partition removes meanwhile.
+#[test]
+fn blocks_that_a_node_received_after_its_removal_are_reclaimed() {
+    let schedule = with_ephemeral_nodes(918_273_645_506);
+    if let Err(failure) = run(&schedule, None, false) {
+        report(schedule, &failure);
+    }
 }
 
 #[test]

@@ -163,7 +163,7 @@ impl Schedule {
                 return Err(world.failure());
             }
         }
-        self.destroyed.iter().for_each(|node| world.destroy(*node));
+        self.destroyed.iter().for_each(|node| world.execute(self.kind, Action::Destroy(*node)));
         world.check_local_liveness();
         world.check_transfer_liveness();
         world.converge();
