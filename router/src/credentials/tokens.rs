@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::credentials::{NewToken, SharedSecret, TokenInfo, TokenOptions, TokenReport, TokenRequest};
 use meshwork_credentials::grant::{Grant, JoinSettings, Tenure};
@@ -14,7 +14,7 @@ use meshwork_identity::{KeyId, Secret, Secrets};
 use meshwork_wire::{PeerId, frame};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
 use super::files;
@@ -22,7 +22,7 @@ use crate::config::Target;
 use crate::membership::tokens::ListedToken;
 use crate::node::{NodeGone, NodeHandle};
 use crate::peering::control::{Exchange, LinkError};
-use crate::rpc::{Access, Method, RpcError};
+use crate::rpc::{Access, Method, RpcError, repeat};
 
 /// In the state directory.
 const LEDGER_FILE: &str = "tokens";
@@ -221,8 +221,9 @@ impl Tokens {
         // Both calls share it, so that the reply leaves before the exchange times out.
         let deadline = Instant::now() + ISSUER_TIMEOUT;
         let ask = |step| async move {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.node.call::<RedeemToken>(issuer, (id, claim, step), remaining).await {
+            // The issuer counts a claim only once.
+            let call = |remaining| self.node.call::<RedeemToken>(issuer, (id, claim, step), remaining);
+            match repeat::until_answered(deadline, call).await {
                 Ok(confirmed) => confirmed.map_err(JoinReply::Refused),
                 Err(error) => Err(JoinReply::Failed(format!("the token's issuer must confirm each use: {error}"))),
             }

@@ -1,11 +1,12 @@
 //! Requests between nodes, carried as gossip messages.
 //!
 //! Other members may relay these messages, so each request and its response are one Noise handshake between the two
-//! nodes' static keys ([`message`]). A request is executed at most once and is never retried here.
+//! nodes' static keys ([`message`]). A request is executed at most once. Callers may [`repeat`] it.
 
 mod callers;
 mod endpoint;
 pub(crate) mod message;
+pub(crate) mod repeat;
 #[cfg(test)]
 mod tests;
 
