@@ -79,7 +79,10 @@ impl Node {
     pub(super) fn warnings(&self) -> Vec<String> {
         let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
         let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
-        sidecar.chain(self.health.service_proxy.warnings.iter().cloned()).collect()
+        sidecar
+            .chain(self.health.service_proxy.warnings.iter().cloned())
+            .chain(self.subnets.warnings(&self.mesh))
+            .collect()
     }
 
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.

@@ -292,6 +292,10 @@ impl Subnets {
         self.snapshot(mesh, &self.plan, &self.advertisements).faults(&paths())
     }
 
+    pub(crate) fn warnings(&self, mesh: &Mesh) -> Vec<String> {
+        self.snapshot(mesh, &self.plan, &self.advertisements).warnings()
+    }
+
     /// `GET /v1/routes`. It reads gossip, because it also lists what a node that accepts nothing could accept.
     pub(crate) fn report(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> SubnetRoutes {
         let advertisements = mesh.active().filter_map(|peer| Some((peer.id, Published::of(mesh, peer.id)?))).collect();

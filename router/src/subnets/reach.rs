@@ -76,6 +76,9 @@ pub(super) struct Reach {
     /// The destinations that may leave only as `exits` permits.
     pub(super) guarded: Vec<IpNet>,
     pub(super) exits: BTreeSet<(String, IpNet)>,
+    /// The interface of the default route, if nothing else suggests where the network is. It may be a peered VPC, or a LAN
+    /// that has not come up yet.
+    pub(super) assumed_exit: Option<String>,
 }
 
 impl HostRouting {
@@ -105,19 +108,15 @@ impl HostRouting {
     pub(super) fn reach(&self, prefix: IpNet, known: &KnownRoutes) -> Reach {
         let holders = self.addresses.iter().filter(|(address, _)| prefix.contains(&address.addr()));
         let holders = BTreeSet::from_iter(holders.map(|(_, name)| name));
-        let attached: BTreeSet<&String> = known.values().flatten().chain(holders.iter().copied()).collect();
         let mut reach = Reach { exits: self.explicit_exits(prefix), ..Reach::default() };
         // A host in a VPC reaches the other subnets through the router of its own.
         let mut is_usable = holders.iter().any(|name| self.default_route(prefix, name).is_some() && self.runs(name));
         for (network, names) in known {
             let Some(part) = intersection(*network, prefix) else { continue };
-            // A VPC's router takes over the subnet of a detached interface. An uplink does not lead to a LAN that is down.
-            let is_detached = names.iter().all(|old| !self.links.contains_key(old));
-            let may_carry = |name: &String| names.contains(name) || is_detached && attached.contains(name);
             let replaces = |route: &HostRoute, name: &String| match part == prefix {
                 _ if route.destination.prefix_len() >= network.prefix_len() => true,
                 true => route.is_specific() && (names.contains(name) || !route.is_main),
-                false => may_carry(name) || route.is_specific() && !route.is_main,
+                false => names.contains(name) || route.is_specific() && !route.is_main,
             };
             let serving = self.serving(part, replaces);
             reach.guarded.push(part);
@@ -128,8 +127,11 @@ impl HostRouting {
                 reach.outage = Some((part, names.first().map_or(Outage::NoRoute, |name| self.outage_of(name))));
             }
         }
-        if known.is_empty() && !is_usable && self.serving(prefix, |_, _| true).is_empty() {
-            reach.outage = Some((prefix, Outage::NoRoute));
+        if known.is_empty() && !is_usable {
+            match self.serving(prefix, |_, _| true).pop_first() {
+                None => reach.outage = Some((prefix, Outage::NoRoute)),
+                uplink => reach.assumed_exit = uplink.filter(|_| reach.exits.is_empty() && holders.is_empty()),
+            }
         }
         reach.is_withdrawn = reach.outage.as_ref().is_some_and(|(part, _)| *part == prefix || !is_usable);
         reach
@@ -230,8 +232,7 @@ mod tests {
             ("", ""),
             ("", "+10.1.5.7/32@eth0"),
             ("", "+10.1.5.7/16@eth0"),
-            ("10.1.6.0/24@eth1", "+10.1.5.7/32@eth0"),
-            ("10.1.5.0/24@eth0 10.1.6.0/24@eth1", "10.1.5.0/24@eth0"),
+            ("10.1.6.0/24@eth1", "10.1.6.0/24@eth0"),
             ("10.1.9.0/24@docker0 10.1.8.8/32@ppp0", ""),
             ("10.1.0.0/16@lan", "10.1.0.0/16@eth0"),
             ("10.1.0.0/16@lan", "10.0.0.0/8@lan"),
@@ -247,11 +248,19 @@ mod tests {
         let (prefix, mut known) = ("10.1.0.0/16".parse().unwrap(), KnownRoutes::new());
         host("10.1.1.0/24@eth0 10.1.2.0/24@lan").learn(prefix, &mut known);
         let (lan, mut after) = ("10.1.2.0/24".parse().unwrap(), host("10.1.1.0/24@eth0"));
-        for state in [LinkState::Down, LinkState::NoCarrier, LinkState::Running] {
-            after.links.insert("lan".to_owned(), state);
+        for state in [None, Some(LinkState::Down), Some(LinkState::NoCarrier), Some(LinkState::Running)] {
+            after.links.extend(state.map(|state| ("lan".to_owned(), state)));
             let reach = after.reach(prefix, &known);
             assert_eq!(reach.outage.map(|(part, _)| part), Some(lan));
             assert!(reach.guarded.contains(&lan) && !reach.exits.contains(&("eth0".to_owned(), lan)));
+        }
+    }
+
+    #[test]
+    fn the_default_route_is_noted_only_if_nothing_else_leads_to_the_network() {
+        assert_eq!(reach("", "").assumed_exit.as_deref(), Some("eth0"));
+        for after in ["+10.1.5.7/32@eth0", "10.1.0.0/16@eth0", "10.1.2.0/24@lan", "10.0.0.0/8@eth0"] {
+            assert_eq!(reach("", after).assumed_exit, None, "{after}");
         }
     }
 

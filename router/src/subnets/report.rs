@@ -170,6 +170,18 @@ impl Snapshot<'_> {
         })
     }
 
+    /// This node's own networks that have only the default route.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let warning = |(prefix, reach): (&IpNet, &Reach)| {
+            let uplink = reach.assumed_exit.as_ref()?;
+            Some(format!(
+                "the advertised route {prefix} has no route of its own, so its packets leave unencrypted by the default route \
+                 on {uplink}; connect that network, or if it is behind that router, run `ip route add {prefix} via ROUTER`"
+            ))
+        };
+        self.reaches.into_iter().flatten().filter_map(warning).take(MAX_FAULTS).collect()
+    }
+
     /// Routes whose advertisers may lead to different networks.
     fn unpaired(&self) -> impl Iterator<Item = String> {
         self.plan.routes.iter().filter_map(|(route, peers)| {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use meshwork_api::model::{AdvertiserState, RouteState};
+use meshwork_api::model::{AdvertiserState, RouteState, StatusReport};
 use meshwork_lab::{Host, Lab, Namespace, took_within};
 
 use super::{
@@ -134,6 +134,9 @@ fn networks_behind_a_router_or_the_default_route_are_forwarded() {
         sh(h2.namespace(), "nft list ruleset").contains("\"lan\" ip6 daddr fd99:2::/64")
     });
     wait_until_healthy(h2);
+    let warnings = h2.get::<StatusReport>("/v1/status").unwrap().warnings.join("\n");
+    let is_named = |network| warnings.contains(&format!("{network} has no route of its own"));
+    assert_eq!(Vec::from_iter(NETWORKS.split(',').map(is_named)), [false, false, true, true], "{warnings}");
 
     let capture = lab.capture("uplinks", "").unwrap();
     set_routes("delete", on_lan(SERVER));
