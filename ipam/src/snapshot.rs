@@ -237,7 +237,10 @@ impl Snapshot {
 
     /// Whether this node created the ring and has not used it.
     pub(crate) fn is_pristine(&self) -> bool {
-        let is_initial = |held: &HeldBlock| held.part.gift.is_none() && held.part.version.counter == 0;
+        // The marker of a declined transfer also has no proof and no version.
+        let is_initial = |held: &HeldBlock| {
+            held.holding == BlockState::Owned && held.part.gift.is_none() && held.part.version.counter == 0
+        };
         !self.parts.is_empty() && self.parts.values().all(is_initial)
     }
 

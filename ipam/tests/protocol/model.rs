@@ -21,6 +21,12 @@ fn run_safe(settings: Settings) -> Stats {
     stats
 }
 
+fn replay(schedule: Schedule) {
+    if let Err(failure) = run(&schedule, None, false) {
+        report(schedule, &failure);
+    }
+}
+
 /// Rollbacks are rare in practice and get fewer schedules.
 fn rollback_schedules() -> u64 {
     schedules().div_ceil(5)
@@ -81,10 +87,13 @@ fn ephemeral_nodes_endanger_only_their_own_blocks() {
 /// In this schedule a node drains into an ephemeral one, which the other side of a partition removes meanwhile.
 #[test]
 fn blocks_that_a_node_received_after_its_removal_are_reclaimed() {
-    let schedule = with_ephemeral_nodes(918_273_645_506);
-    if let Err(failure) = run(&schedule, None, false) {
-        report(schedule, &failure);
-    }
+    replay(with_ephemeral_nodes(918_273_645_506));
+}
+
+/// In this schedule a draining node without blocks declines a transfer, and is then asked about it again.
+#[test]
+fn a_transfer_that_a_node_without_blocks_declines_returns_to_its_donor() {
+    replay(Schedule::generate(FaultModel::Safe, 7_024_692_909_031_295, 500));
 }
 
 #[test]
