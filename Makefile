@@ -84,6 +84,13 @@ test: test-build $(if $(TESTS),,test-doc)
 docs: test-build
 	export MESHWORK_UPDATE_DOCS=1; $(NEXTEST) _reference_is_current
 
+# Builds the manual as a searchable site in target/site/html.
+.PHONY: site
+site:
+	@scripts/setup site
+	scripts/check-links
+	scripts/site $(MESHWORK_TOOLS)/mdbook/bin/mdbook $(TARGET)/site
+
 # cargo-nextest does not run doctests.
 test-doc:
 	cargo test --locked --workspace --doc --quiet
