@@ -179,6 +179,25 @@ fuzz:
 	@scripts/setup fuzz
 	scripts/fuzz run $(FUZZ_SECONDS)
 
+# Runs every slow suite, or those in SUITES. A failure does not stop the others, so that one run reports every problem.
+SUITES := test-long test-faults test-upgrade test-conformance test-conformance-proxy test-vm test-kube-proxy test-nft \
+	test-install test-release test-ui fuzz
+.PHONY: test-all list-suites test-conformance test-conformance-proxy
+test-all:
+	@failed=; for suite in $(SUITES); do $(MAKE) $$suite || failed="$$failed $$suite"; done; \
+		[ -z "$$failed" ] || { echo "test-all: failed:$$failed" >&2; exit 1; }
+
+# The nightly workflow starts one job for each.
+list-suites:
+	@echo $(SUITES)
+
+# Without --fresh, `make conformance` would refuse the stored results of an earlier build.
+test-conformance:
+	$(MAKE) conformance CONFORMANCE=--fresh PROXY=kube-proxy
+
+test-conformance-proxy:
+	$(MAKE) conformance CONFORMANCE=--fresh PROXY=meshwork
+
 # Benchmarks the datapath against other tunnels, which are installed as the calling user. BENCH passes arguments to
 # `meshlab bench`, such as BENCH="--only tcp,ping --rounds 1". Only a full run updates the report.
 BENCH ?=
