@@ -44,7 +44,7 @@ pub(super) fn adopt_record(
     warn!(round = latest.ballot.round, "adopting a later ownership record from this node's witnesses");
     let (new, receipts) = match was_removed {
         true if ring_shows_removal(view, latest) && latest.fits_with(&local.deed) => {
-            unlisted(view.snapshot, latest, &local.deed, |_, held| held.is_published())
+            unlisted(view.snapshot, latest, &local.deed, |prefix, held| outlasts_removal(view, prefix, held))
         }
         true => Default::default(),
         false => received_since(view.snapshot, received, latest, &local.deed),
@@ -69,6 +69,13 @@ pub(super) fn adopt_record(
 /// remover's record lacks the blocks that the node received without its witnesses.
 fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord) -> bool {
     !view.is_strict() && view.peers.removal_ballot(view.me).is_some_and(|ballot| ballot >= removers.ballot)
+}
+
+/// Whether a returning node keeps a block that the remover's record does not list. A transfer that the remover has
+/// reclaimed is dropped, because its refusal would take the block back.
+fn outlasts_removal(view: &View<'_>, prefix: Ipv4Net, held: &HeldBlock) -> bool {
+    let is_reclaimed = || view.ring.merged().within(prefix).iter().any(|(_, known)| known.epoch > held.part.epoch);
+    held.holding == BlockState::Owned || (held.is_published() && !is_reclaimed())
 }
 
 /// The copy among the promises that overrides the local record, if any.
