@@ -4,20 +4,26 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts `call` with the remaining time until one of them ends. Earlier calls keep running, because a link may only be slow.
-pub(crate) async fn until_answered<F: Future>(deadline: Instant, call: impl Fn(Duration) -> F) -> F::Output {
+/// Starts `call` with the remaining time until one succeeds or none is pending. Earlier calls keep running, because the
+/// link or the responder may only be slow.
+pub(crate) async fn until_answered<T, E, F>(deadline: Instant, call: impl Fn(Duration) -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
     let mut calls = FuturesUnordered::new();
     loop {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if calls.is_empty() || !remaining.is_zero() {
-            calls.push(call(remaining));
+        let now = Instant::now();
+        if calls.is_empty() || now < deadline {
+            calls.push(call(deadline.saturating_duration_since(now)));
         }
-        if let Ok(Some(response)) = timeout(INTERVAL, calls.next()).await {
-            return response;
+        while let Ok(Some(response)) = timeout_at(now + INTERVAL, calls.next()).await {
+            if response.is_ok() || calls.is_empty() {
+                return response;
+            }
         }
     }
 }
@@ -31,27 +37,27 @@ mod tests {
 
     use super::*;
 
-    /// The number of the call whose answer is returned, if only call `answered` gets one, and only once there have been two.
-    async fn winner(answered: u32) -> u32 {
-        let (count, repeated) = (&Cell::new(0), &Notify::new());
+    /// The first call is either lost, or answered only after the second one has ended with `second`.
+    async fn outcome(is_lost: bool, second: Result<u32, u32>) -> Result<u32, u32> {
+        let (is_repeat, repeated) = (&Cell::new(false), &Notify::new());
         let call = |_| async move {
-            let number = count.replace(count.get() + 1) + 1;
-            if number == 2 {
+            if is_repeat.replace(true) {
                 repeated.notify_one();
+                return second;
             }
-            if number == answered {
-                repeated.notified().await
-            } else {
-                pending().await
+            if is_lost {
+                pending::<()>().await;
             }
-            number
+            repeated.notified().await;
+            Ok(1)
         };
         until_answered(Instant::now() + Duration::from_secs(600), call).await
     }
 
     #[tokio::test]
-    async fn a_lost_request_is_repeated_and_a_slow_one_is_awaited() {
-        assert_eq!(tokio::join!(winner(2), winner(1)), (2, 1));
-        assert_eq!(until_answered(Instant::now(), async |remaining| remaining).await, Duration::ZERO);
+    async fn a_lost_request_is_repeated_and_a_slow_one_outlasts_a_refused_repetition() {
+        assert_eq!(tokio::join!(outcome(true, Ok(2)), outcome(false, Err(2))), (Ok(2), Ok(1)));
+        let refused = until_answered(Instant::now(), |remaining| std::future::ready(Err::<(), _>(remaining)));
+        assert_eq!(refused.await, Err(Duration::ZERO));
     }
 }
