@@ -82,6 +82,10 @@ fn split(words: &[String], start: usize) -> anyhow::Result<(Credential, Vec<Stri
 
 /// Reads a token or an invitation from a file, or from standard input if the path is `-`.
 fn read(path: &Path) -> anyhow::Result<String> {
+    // The error below would quote the secret.
+    if !path.exists() && Invitation::is_meant(&path.to_string_lossy()) {
+        bail!("cannot read the token: --token-file was given a token, not a file; omit the flag");
+    }
     let read = || {
         let source: Box<dyn Read> = if path == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
         let mut text = String::new();
@@ -108,6 +112,13 @@ mod tests {
             Credential::Token(token) => Some(token.addresses().to_vec()),
             Credential::Invitation(invitation) => Some(invitation.members),
         }
+    }
+
+    #[test]
+    fn a_token_in_place_of_a_file_name_is_not_quoted() {
+        let token = Token::new(&Secret::generate([1; 32]), PeerId([2; 16]), TokenId([3; 8]), vec!["a".to_owned()]);
+        let quotes = |name: &str| format!("{:#}", read(Path::new(name)).unwrap_err()).contains(name);
+        assert!(!quotes(&token.unwrap().to_text()) && quotes("/missing/token"));
     }
 
     #[test]

@@ -105,9 +105,13 @@ impl From<RpcError> for ApiError {
 impl From<NameError> for ApiError {
     fn from(error: NameError) -> Self {
         const HINT: &str = "use a nickname or at least 8 digits of an ID from `meshctl peers`";
+        const AMBIGUOUS_HINT: &str = "use at least 8 digits of an ID from `meshctl peers -o wide`; if a host was rebuilt \
+                                      under this name, remove its dead predecessor with `meshctl peer remove`";
         match error {
             NameError::Unknown(_) => Self::not_found("unknown_peer", error.to_string(), HINT),
-            NameError::Ambiguous { .. } => Self::new(StatusCode::CONFLICT, "ambiguous_peer", error.to_string(), HINT),
+            NameError::Ambiguous { .. } => {
+                Self::new(StatusCode::CONFLICT, "ambiguous_peer", error.to_string(), AMBIGUOUS_HINT)
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Issues, lists, revokes and redeems join tokens.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -272,8 +273,20 @@ fn validate(request: &TokenRequest) -> Result<(), String> {
     } else if !request.cluster.iter().all(is_name) {
         Err("invalid cluster name; use 1 to 253 bytes without whitespace".to_owned())
     } else {
-        request.addresses.iter().try_for_each(|address| Target::parse(address).map(drop))
+        request.addresses.iter().try_for_each(|address| validate_address(address))
     }
+}
+
+/// Refuses an address that no joiner could dial, which would otherwise show only on the other host.
+fn validate_address(text: &str) -> Result<(), String> {
+    let Target { host, .. } = Target::parse(text)?;
+    let is_usable = match host.parse::<IpAddr>() {
+        Ok(address) => !address.is_unspecified() && !address.is_multicast(),
+        Err(_) => !host.chars().all(|c| c.is_ascii_digit() || c == '.'),
+    };
+    is_usable
+        .then_some(())
+        .ok_or_else(|| format!("invalid address {text:?}; give the name or address at which joiners reach a member"))
 }
 
 fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinReply {

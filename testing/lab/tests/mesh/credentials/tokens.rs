@@ -32,6 +32,11 @@ mv /run/systemd/system /run/systemd/off
 new_token --ttl 1s
 SHORT=$TOKEN SHORT_ID=$ID
 
+for address in 0.0.0.0 '[::]:6783' 224.0.0.1 198.18.0.300; do
+    ! h2 token create --address "$address" 2>/run/error || exit 1
+    grep -q 'invalid address' /run/error
+done
+
 # h1 is contacted and h2 counts. A failed join does not use the token up.
 new_token --uses 1 --address "$3"
 ! grep -qi "$(cat $H1/secret)" /run/created || exit 1
