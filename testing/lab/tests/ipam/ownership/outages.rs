@@ -96,13 +96,18 @@ fn a_host_that_leaves_is_removed_and_a_newcomer_gets_addresses() {
 fn only_the_majority_removes_unreachable_hosts_automatically() {
     let lab = mesh("oauto", 5, &["--remove-dead-after", "30s"]);
     let (minority, majority) = lab.hosts()[..5].split_at(2);
-    let before = owners(lab.host(1));
+    // The hosts of the minority may still spread their own space between them.
+    let majority_space = |host| {
+        let owners = owners(host);
+        ["h3", "h4", "h5"].map(|peer| owners[peer])
+    };
+    let before = majority_space(lab.host(1));
     lab.partition(&[&[1, 2], &[3, 4, 5]]).unwrap();
     for host in majority {
         ["h1", "h2"].into_iter().for_each(|peer| wait_until_removed(host, peer));
     }
     for host in minority {
-        assert_eq!(owners(host), before);
+        assert_eq!(majority_space(host), before);
         assert!(["h3", "h4", "h5"].into_iter().all(|peer| state_of(host, peer) != Some(PeerState::Removed)));
     }
     lab.heal().unwrap();
