@@ -29,7 +29,10 @@ impl World {
     pub fn note_write(&mut self, node: usize, LocalRecord { deed, recorded, .. }: &LocalRecord) {
         let id = self.id(node);
         let stores = |other: &Node| other.disk.wards.get(&id).is_some_and(|ward| ward.deed.as_ref() == Some(deed));
-        if *recorded && !self.settings.is_strict() && !self.nodes.iter().any(stores) {
+        // Strict mode commits alone only once its witnesses are removed.
+        let is_removed = |witness| self.index(witness).is_some_and(|witness| self.nodes[witness].may_be_removed);
+        let may_commit_alone = !self.settings.is_strict() || deed.witnesses.iter().copied().all(is_removed);
+        if *recorded && may_commit_alone && !self.nodes.iter().any(stores) {
             let moved =
                 deed.taken.iter().map(|receipt| receipt.prefix).chain(deed.given.iter().map(|open| open.prefix));
             self.unwitnessed.extend(moved.map(|prefix| (node, prefix)));
