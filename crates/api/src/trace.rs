@@ -236,10 +236,11 @@ pub enum TraceCause {
     /// The node did not answer the trace's requests.
     NodeUnreachable,
     /// Some packets get through, but many are lost.
-    PacketLoss,
+    PacketLoss = 27,
     /// Any other reason.
+    // Serde needs this variant last, and its number is released.
     #[serde(other)]
-    Other,
+    Other = 26,
 }
 
 /// The policy controller's `GET /v1/policy/packet`: the verdicts for a packet between any two addresses.
