@@ -4,8 +4,8 @@ use std::fs;
 use std::thread;
 use std::time::Instant;
 
-use meshwork_api::model::{PeerState, Peers, Status};
-use meshwork_lab::{Host, Lab, Nat, Progress, administer, eventually, took, took_within};
+use meshwork_api::model::{Ipam, PeerState, Peers, Status};
+use meshwork_lab::{Host, Lab, Nat, Progress, administer, eventually, figure, took, took_within};
 use serde_json::json;
 
 use super::cluster::Cluster;
@@ -244,15 +244,24 @@ fn the_clusters_are_partitioned(east: &mut Cluster<'_>, west: &Cluster<'_>, lab:
 
     // Healing restarts the dead peer timer, and the target applies after it expires.
     wait_for(stays, "h2", &[Some(PeerState::Dead)]);
+    // The heir may spread the blocks at once, so its own share need not grow.
+    let owners = || stays.get::<Ipam>("/v1/ipam").unwrap().peers.into_iter().map(|peer| (peer.nickname, peer.owned));
+    let survivors = || owners().filter(|(name, _)| name != "h2").map(|(_, owned)| owned).sum::<u64>();
+    let total: u64 = owners().map(|(_, owned)| owned).sum();
+    assert!(survivors() < total, "h2 owns addresses");
     east.kubectl(&["delete", "node", "h2"]);
     let deleted = Instant::now();
     [other, stays].iter().for_each(|host| wait_for(host, "h2", &[None, Some(PeerState::Removed)]));
-    eventually(TIMEOUT, "a member of its own cluster to inherit", || {
-        let owned = owned(stays);
-        Ok(if owned > before { Progress::Done(()) } else { Progress::Missing(format!("it owns {owned}, as before")) })
+    eventually(TIMEOUT, "the survivors to own all addresses", || {
+        let view = || format!("{:?} of {total}", Vec::from_iter(owners()));
+        Ok(if survivors() == total { Progress::Done(()) } else { Progress::Missing(view()) })
     })
     .unwrap();
-    took_within("a Node's addresses were owned again in its own cluster", deleted.elapsed(), REASSIGNMENT_TARGET);
+    figure(format_args!(
+        "h1 owned {before} addresses, and after the removal the owners were {:?}",
+        Vec::from_iter(owners())
+    ));
+    took_within("a Node's addresses were owned again", deleted.elapsed(), REASSIGNMENT_TARGET);
 }
 
 fn wait_for(host: &Host, name: &str, wanted: &[Option<PeerState>]) {
