@@ -25,6 +25,7 @@ impl Ipam {
             Input::PeerSynced(_) => {
                 self.peers.mark_synced();
                 self.recovery.on_peer_synced();
+                self.agenda.reconcile |= self.ring.remote().distrust().has_revocations();
             }
             Input::Members(members) => self.on_members(members, out),
             Input::Seeds { named, others } => self.bootstrap.on_seeds(view!(self), named, others),
@@ -70,6 +71,9 @@ impl Ipam {
     }
 
     pub(super) fn on_message(&mut self, from: PeerId, message: Message, out: &mut Decision) {
+        if !self.ring.remote().distrust().admits_message(from, &message) {
+            return;
+        }
         if self.peers.mark_responsive(from) {
             self.writer.review_witnesses();
         }
@@ -147,7 +151,8 @@ impl Ipam {
         }
     }
 
-    fn on_members(&mut self, members: BTreeMap<PeerId, Member>, out: &mut Decision) {
+    fn on_members(&mut self, mut members: BTreeMap<PeerId, Member>, out: &mut Decision) {
+        self.ring.remote().distrust().sanitize(&mut members);
         let prefixes6 = advertised_prefixes(self.config.range6, &members, self.peers.members(), self.space.prefixes6());
         let ring_changed = self.ring.on_members(&members);
         let any_arrived = self.peers.update(self.now, members);

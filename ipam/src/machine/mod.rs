@@ -45,6 +45,7 @@ use crate::alloc::space::AddressSpace;
 use crate::alloc::{Allocator, LeasePermit};
 use crate::bootstrap::Bootstrap;
 use crate::config::{Config, RestoreError, validate};
+use crate::distrust::Distrust;
 use crate::effect::{Decision, Effect};
 use crate::message::Message;
 use crate::ownership::witness::Witness;
@@ -226,6 +227,14 @@ impl Ipam {
     /// witnesses or voters. Call it before the [`crate::Input::Members`] that introduces such a node.
     pub fn set_ephemeral_nodes(&mut self, nodes: BTreeMap<PeerId, Duration>) {
         self.peers.set_ephemeral(nodes);
+    }
+
+    /// Sets the peers that are not believed, which must not include this node. Follow it with [`crate::Input::Members`].
+    pub fn set_distrust(&mut self, distrust: Distrust) {
+        self.claims.drop_distrusted(&distrust);
+        self.ring.set_distrust(distrust);
+        self.agenda.reconcile = true;
+        self.rebuild();
     }
 
     /// Replaces the addresses that are never leased, whichever node owns them. Only a drain transfers them. Existing

@@ -17,6 +17,7 @@ use crate::removal::pending::Progress;
 use crate::removal::reclaim::next_write;
 use crate::removal::write::CommittedWrite;
 use crate::ring::blocks::{mark_used, merge_buddies, yield_superseded};
+use crate::ring::discard::discard_marker;
 use crate::ring::prefix::size;
 use crate::ring::select::preferred_ring;
 use crate::snapshot::Change;
@@ -179,6 +180,7 @@ impl Ipam {
                 &[
                     |ipam, out| ipam.transfers.close(view!(ipam), &ipam.removals.records(), out),
                     |ipam, out| yield_superseded(view!(ipam), out),
+                    |ipam, out| discard_marker(view!(ipam), out),
                     |ipam, out| merge_buddies(view!(ipam), out),
                     |ipam, out| {
                         // Leases that were granted during recovery left the ring pristine.

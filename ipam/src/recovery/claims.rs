@@ -11,6 +11,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::RingBlock;
 use tracing::warn;
 
+use crate::distrust::Distrust;
 use crate::peers::Peers;
 use crate::ring::interval::IntervalSet;
 use crate::ring::map::Ring;
@@ -41,6 +42,10 @@ impl Claims {
         let before = self.0.len();
         self.0.retain(|peer, _| !peers.is_removed(*peer));
         self.0.len() < before
+    }
+
+    pub(crate) fn drop_distrusted(&mut self, distrust: &Distrust) {
+        self.0.retain(|peer, _| !distrust.excludes(*peer));
     }
 
     /// The owned addresses that peers claim at a higher order.

@@ -256,8 +256,11 @@ impl Recovery {
     /// Handles a higher ballot for the local record, which means that this node was removed or duplicated.
     pub(crate) fn on_preempted(&mut self, view: &View<'_>, from: PeerId, promised: Ballot) {
         let applies = |local: &LocalRecord| local.deed.ballot < promised && local.has_acceptor(from);
+        // A revoked peer may have raised the witnesses' promises in many plausible steps.
+        let is_plausible = is_plausible_round(promised.round, view.snapshot.round())
+            || view.ring.remote().distrust().has_revocations();
         match &mut self.attempt {
-            _ if !is_plausible_round(promised.round, view.snapshot.round()) => {}
+            _ if !is_plausible => {}
             Some(attempt) if !attempt.written => attempt.prepare.on_preempted(from, promised),
             _ if view.snapshot.deed.as_ref().is_some_and(applies) => self.start(view, promised.round),
             _ => {}

@@ -8,6 +8,7 @@ use crate::ownership::record::{Block, MAX_RECORD_BLOCKS, MAX_TRANSFERS, Ownershi
 use crate::ownership::writer::RecordWriter;
 use crate::removal::write::Evidence;
 use crate::ring::blocks::{sign_entry, still_owned, superseding_entry};
+use crate::ring::discard::credible_record;
 use crate::transfer::Transfers;
 use crate::view::View;
 
@@ -24,6 +25,8 @@ pub(super) fn first_write(
 ) -> OwnershipRecord {
     let (ballot, has_quorum) = (prepare.ballot(), evidence == Evidence::Quorum);
     let latest = prepare.latest().cloned().unwrap_or_else(|| OwnershipRecord::empty(ballot));
+    let distrust = view.ring.remote().distrust();
+    let latest = if distrust.excludes(peer) { credible_record(view, peer, latest) } else { latest };
     // A strict quorum knows every transfer. Otherwise, only the recipient may know.
     let uncommitted =
         view.ring.remote().uncommitted(prepare.unpublished().filter(|_| !(has_quorum && view.is_strict())));
@@ -32,7 +35,10 @@ pub(super) fn first_write(
     let published = if has_quorum && has_ring { Vec::new() } else { published_blocks(view, peer, has_quorum) };
     let missed = if evidence == Evidence::Unanimous { missed_blocks(view, peer, prepare) } else { Vec::new() };
     let mut owned: Vec<Block> = Vec::new();
-    for block in latest.owned.iter().copied().chain(published).chain(missed) {
+    // A block above the ceiling stays with the peer until that is revoked.
+    let published =
+        published.into_iter().chain(missed).filter(|block| distrust.admits_block(block.epoch, block.version));
+    for block in latest.owned.iter().copied().chain(published) {
         let given = latest.given.iter().map(|transfer| transfer.prefix).filter(|_| !latest.owned.contains(&block));
         let rest = still_owned(view, peer, block, &uncommitted, owned.iter().map(|block| block.prefix).chain(given));
         // Blocks that do not fit stay in the ring, where the scan for leftovers finds them.

@@ -8,9 +8,8 @@ use tracing::warn;
 use crate::RingId;
 use crate::effect::Decision;
 use crate::ownership::record::Block;
-use crate::ring::interval::IntervalSet;
 use crate::ring::map::Ring;
-use crate::ring::prefix::{buddy, overlap, span, to_prefixes, without};
+use crate::ring::prefix::{buddy, overlap, remainder, without};
 use crate::snapshot::{BlockState, Change, HeldBlock};
 use crate::view::View;
 
@@ -32,6 +31,7 @@ pub(crate) fn sign_entry(view: &View<'_>, prefix: Ipv4Net, mut part: RingBlock) 
 }
 
 /// An entry that reassigns a block without its owner's consent, `epochs` above `known` and above the merged ring.
+/// It does not follow an entry that is above the ceiling.
 pub(crate) fn superseding_entry(
     view: &View<'_>,
     prefix: Ipv4Net,
@@ -39,7 +39,10 @@ pub(crate) fn superseding_entry(
     (ring, owner): (RingId, PeerId),
     epochs: u32,
 ) -> RingBlock {
-    let highest = view.ring.merged().within(prefix).into_iter().map(|(_, order)| order.epoch).fold(known, u32::max);
+    // Nodes that have not learned of a revocation still count the discarded claims.
+    let entries = [view.ring.merged(), view.ring.discarded()].into_iter().flat_map(|ring| ring.within(prefix));
+    let is_admitted = |epoch: &u32| view.ring.remote().distrust().admits_block(*epoch, Version::default());
+    let highest = entries.map(|(_, order)| order.epoch).filter(is_admitted).fold(known, u32::max);
     let version = Version { incarnation: view.config.incarnation, counter: 1 };
     sign_entry(view, prefix, RingBlock { ring, epoch: highest.saturating_add(epochs), version, owner, gift: None })
 }
@@ -83,10 +86,13 @@ pub(crate) fn yield_superseded(view: &View<'_>, out: &mut Decision) {
         warn!(%prefix, pieces = lost.len(), "giving up addresses that a peer now owns");
         let mut rest = vec![prefix];
         out.changes.push(Change::DropPart(prefix));
-        for (piece, Order { epoch, version, peer: owner }) in lost {
+        for (piece, order @ Order { epoch, version, peer: owner }) in lost {
             let subtract = |whole| if overlap(whole, piece) { without(whole, piece) } else { vec![whole] };
             rest = rest.into_iter().flat_map(subtract).collect();
-            let part = RingBlock { ring: held.part.ring, epoch, version, owner, gift: None };
+            // The marker is never published. It names the writer, so that revoking that peer undoes it.
+            let donor = view.ring.remote().sole_donor(piece, order);
+            let gift = donor.map(|giver| TransferProof { giver, signature: Vec::new() });
+            let part = RingBlock { ring: held.part.ring, epoch, version, owner, gift };
             out.put_block(piece, part, BlockState::Overtaken);
         }
         keep_pieces(view, &rest, held, out);
@@ -119,10 +125,8 @@ pub(crate) fn still_owned(
     uncommitted: &Ring,
     excluded: impl IntoIterator<Item = Ipv4Net>,
 ) -> Vec<Ipv4Net> {
-    let mut rest = IntervalSet::from_iter([span(block.prefix)]);
     let supersedes = |order: &Order| order.peer != peer && (order.epoch, order.version) > (block.epoch, block.version);
     let entries = [view.ring.merged(), uncommitted].into_iter().flat_map(|ring| ring.within(block.prefix));
     let lost = entries.filter(|(_, order)| supersedes(order)).map(|(prefix, _)| prefix);
-    lost.chain(excluded).map(span).for_each(|(first, last)| rest.remove(first, last));
-    rest.spans().flat_map(|(first, last)| to_prefixes(first, last)).collect()
+    remainder(block.prefix, lost.chain(excluded))
 }

@@ -1,6 +1,7 @@
 //! The address ring: a CRDT that maps every IPv4 address to its owner.
 
 pub(crate) mod blocks;
+pub(crate) mod discard;
 pub(crate) mod interval;
 pub(crate) mod map;
 pub(crate) mod prefix;
@@ -19,9 +20,10 @@ use meshwork_wire::{Order, PeerId, Version};
 
 use crate::RingId;
 use crate::config::Config;
+use crate::distrust::Distrust;
 use crate::input::Member;
 use crate::ring::map::Ring;
-use crate::ring::prefix::{size, span, to_prefixes};
+use crate::ring::prefix::{remainder, size, span, to_prefixes};
 use crate::ring::remote::RemoteEntries;
 use crate::snapshot::Snapshot;
 
@@ -35,6 +37,8 @@ pub(crate) struct RingState {
     remote: RemoteEntries,
     held: Ring,
     merged: Ring,
+    /// The claims of distrusted peers, from gossip and from `held`. They are in `merged` only where they are undisputed.
+    discarded: Ring,
     /// Caches that are derived from `merged` on demand.
     owners: OnceCell<BTreeSet<PeerId>>,
     ownership: OnceCell<Arc<Ownership>>,
@@ -61,6 +65,7 @@ impl RingState {
             remote,
             held,
             merged,
+            discarded: Ring::default(),
             owners: OnceCell::new(),
             ownership: OnceCell::new(),
             owned: 0,
@@ -79,7 +84,9 @@ impl RingState {
     pub(crate) fn on_entries(&mut self, origin: PeerId, entries: Vec<(Ipv4Net, RingBlock)>) -> bool {
         let changed = self.remote.update(origin, entries);
         self.clear_cache();
-        if changed {
+        if changed && self.discarded.iter().chain(self.remote.discarded().iter()).next().is_some() {
+            self.merge();
+        } else if changed {
             // Merging is commutative and idempotent, so this equals a full merge.
             for (prefix, order) in self.remote.valid_entries(origin) {
                 self.merged.merge(prefix, order);
@@ -98,6 +105,11 @@ impl RingState {
             self.merge();
         }
         changed
+    }
+
+    pub(crate) fn set_distrust(&mut self, distrust: Distrust) {
+        self.remote.set_distrust(distrust);
+        self.merge();
     }
 
     pub(crate) fn switch(&mut self, id: RingId) {
@@ -119,9 +131,19 @@ impl RingState {
     fn merge(&mut self) {
         self.clear_cache();
         self.merged = self.remote.ring().clone();
+        self.discarded = self.remote.discarded().clone();
+        let distrust = self.remote.distrust();
         // The default version marks a declined transfer, whose owner only gossip knows.
         for (prefix, order) in self.held.iter().filter(|(_, order)| order.version != Version::default()) {
-            self.merged.merge(prefix, order);
+            match distrust.excludes(order.peer) {
+                true => self.discarded.merge(prefix, distrust.lower(order)),
+                false => self.merged.merge(prefix, order),
+            };
+        }
+        for (prefix, order) in self.discarded.iter() {
+            for piece in self.unclaimed(prefix) {
+                self.merged.merge(piece, order);
+            }
         }
         (self.owners, self.ownership) = Default::default();
     }
@@ -145,6 +167,16 @@ impl RingState {
 
     pub(crate) fn merged(&self) -> &Ring {
         &self.merged
+    }
+
+    pub(crate) fn discarded(&self) -> &Ring {
+        &self.discarded
+    }
+
+    /// The parts of a prefix that neither this node nor a believed peer claims.
+    pub(crate) fn unclaimed(&self, prefix: Ipv4Net) -> Vec<Ipv4Net> {
+        let own = self.held.within(prefix).into_iter().filter(|(_, order)| order.peer == self.me);
+        remainder(prefix, own.chain(self.remote.ring().within(prefix)).map(|(piece, _)| piece))
     }
 
     pub(crate) fn owners(&self) -> &BTreeSet<PeerId> {

@@ -4,6 +4,8 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
+use crate::ring::interval::IntervalSet;
+
 /// First and last address of a prefix.
 pub(crate) fn span(prefix: Ipv4Net) -> (u32, u32) {
     (prefix.network().into(), prefix.broadcast().into())
@@ -57,6 +59,13 @@ pub(crate) fn without(whole: Ipv4Net, part: Ipv4Net) -> Vec<Ipv4Net> {
     }
     rest.sort();
     rest
+}
+
+/// The prefixes that cover `whole` without `excluded`.
+pub(crate) fn remainder(whole: Ipv4Net, excluded: impl IntoIterator<Item = Ipv4Net>) -> Vec<Ipv4Net> {
+    let mut rest = IntervalSet::from_iter([span(whole)]);
+    excluded.into_iter().map(span).for_each(|(first, last)| rest.remove(first, last));
+    rest.spans().flat_map(|(first, last)| to_prefixes(first, last)).collect()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use meshwork_wire::record::{RingBlock, TransferProof};
 use meshwork_wire::{Order, PeerId, frame};
 
 use crate::RingId;
+use crate::distrust::Distrust;
 use crate::ring::map::Ring;
 use crate::ring::prefix::size;
 use crate::snapshot::order_of;
@@ -60,12 +61,17 @@ pub(crate) struct RemoteEntries {
     origins: BTreeMap<PeerId, PeerEntries>,
     current: Option<RingId>,
     ring: Ring,
+    distrust: Distrust,
+    /// The claims of distrusted peers, each in the name of such a peer and at a lowered order.
+    discarded: Ring,
+    /// The writers whose entries have raised `ring`.
+    contributors: BTreeSet<PeerId>,
 }
 
 impl RemoteEntries {
     pub(crate) fn new(range: Ipv4Net, current: Option<RingId>) -> Self {
-        let (keys, other_ranges, origins) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { range, keys, other_ranges, origins, current, ring: Ring::default() }
+        let (keys, other_ranges, origins, ring, distrust, discarded, contributors) = Default::default();
+        Self { range, keys, other_ranges, origins, current, ring, distrust, discarded, contributors }
     }
 
     /// The ring that is merged.
@@ -78,13 +84,39 @@ impl RemoteEntries {
         &self.ring
     }
 
+    pub(crate) const fn distrust(&self) -> &Distrust {
+        &self.distrust
+    }
+
+    pub(crate) const fn discarded(&self) -> &Ring {
+        &self.discarded
+    }
+
+    /// Takes the claims of newly distrusted peers out of the ring, and puts those of readmitted ones back.
+    pub(crate) fn set_distrust(&mut self, distrust: Distrust) {
+        let before = std::mem::replace(&mut self.distrust, distrust);
+        let changed: BTreeSet<PeerId> =
+            before.excluded().symmetric_difference(self.distrust.excluded()).copied().collect();
+        let known: Vec<_> = self.ring.iter().chain(self.discarded.iter()).collect();
+        let has_entries = |peer: &PeerId| self.contributors.contains(peer) || self.origins.contains_key(peer);
+        // Merging again forgets all withdrawn entries, as a restart does, so a stranger must not cause it.
+        if !changed.iter().any(has_entries) && !known.iter().any(|(_, order)| changed.contains(&order.peer)) {
+            return;
+        }
+        self.switch(self.current);
+        // A peer's blocks can be reclaimed even if it has withdrawn them.
+        for (prefix, order) in known.into_iter().filter(|(_, order)| self.distrust.excludes(order.peer)) {
+            self.discarded.merge(prefix, self.distrust.lower(order));
+        }
+    }
+
     /// Merges another ring from now on.
     pub(crate) fn switch(&mut self, ring: Option<RingId>) {
         self.current = ring;
-        self.ring = Ring::default();
+        (self.ring, self.discarded, self.contributors) = Default::default();
         let origins = std::mem::take(&mut self.origins);
-        for origin in origins.values() {
-            self.merge(origin);
+        for (writer, origin) in &origins {
+            self.merge(*writer, origin);
         }
         self.origins = origins;
     }
@@ -98,7 +130,7 @@ impl RemoteEntries {
             (prefix, (part, verdict))
         };
         let origin = PeerEntries { entries: parts.into_iter().map(validate).collect() };
-        let changed = self.merge(&origin);
+        let changed = self.merge(writer, &origin);
         if !origin.entries.is_empty() {
             self.origins.insert(writer, origin);
         }
@@ -163,7 +195,8 @@ impl RemoteEntries {
     /// Current ownership in other ranges. If one of them has several rings, the higher order wins here.
     pub(crate) fn other_ranges_ring(&self) -> Ring {
         let mut ring = Ring::default();
-        for (prefix, (part, verdict)) in self.origins.values().flat_map(|origin| &origin.entries) {
+        let believed = self.origins.iter().filter(|(writer, _)| !self.distrust.excludes(**writer));
+        for (prefix, (part, verdict)) in believed.flat_map(|(_, origin)| &origin.entries) {
             if *verdict == Verdict::OtherRange {
                 ring.merge(*prefix, order_of(part));
             }
@@ -205,6 +238,13 @@ impl RemoteEntries {
         published.reaches(prefix, order)
     }
 
+    /// The writer of an entry that its owner does not publish.
+    pub(crate) fn sole_donor(&self, prefix: Ipv4Net, order: Order) -> Option<PeerId> {
+        let publishes =
+            |writer: PeerId| self.valid_entries(writer).any(|(whole, known)| known == order && whole.contains(&prefix));
+        if publishes(order.peer) { None } else { self.origins.keys().copied().find(|writer| publishes(*writer)) }
+    }
+
     /// Whether an offered transfer would be valid as its donor's entry.
     pub(crate) fn is_valid_transfer(&self, prefix: Ipv4Net, part: &RingBlock) -> bool {
         let giver = part.gift.as_ref().map(|gift| gift.giver);
@@ -233,11 +273,17 @@ impl RemoteEntries {
         (count(Verdict::Forged), count(Verdict::Malformed))
     }
 
-    fn merge(&mut self, origin: &PeerEntries) -> bool {
+    fn merge(&mut self, writer: PeerId, origin: &PeerEntries) -> bool {
         let mut changed = false;
         for (prefix, (part, verdict)) in &origin.entries {
-            if *verdict == Verdict::Valid && Some(part.ring) == self.current {
-                changed |= self.ring.merge(*prefix, order_of(part));
+            if *verdict != Verdict::Valid || Some(part.ring) != self.current {
+                continue;
+            }
+            if let Some(peer) = [writer, part.owner].into_iter().find(|peer| self.distrust.excludes(*peer)) {
+                changed |= self.discarded.merge(*prefix, self.distrust.lower(Order { peer, ..order_of(part) }));
+            } else if self.ring.merge(*prefix, order_of(part)) {
+                self.contributors.insert(writer);
+                changed = true;
             }
         }
         changed

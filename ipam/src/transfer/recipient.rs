@@ -74,6 +74,7 @@ pub(super) fn is_authentic(view: &View<'_>, Transfer { prefix, part, .. }: &Tran
 /// Whether a transfer is new and meant for the current round and ring.
 fn is_acceptable(view: &View<'_>, transfer: &Transfer) -> bool {
     let is_current = transfer.round == view.snapshot.round() && Some(transfer.part.ring) == view.ring.id();
+    let is_current = is_current && view.ring.remote().fits(transfer.prefix);
     is_current && !view.ring.held().reaches(transfer.prefix, transfer.order()) && !conflicts(view, transfer)
 }
 

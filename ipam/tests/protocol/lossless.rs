@@ -21,7 +21,7 @@ pub struct Node {
     identity: Arc<Identity>,
     pub ipam: Ipam,
     disk: Snapshot,
-    published: BTreeMap<Ipv4Net, RingBlock>,
+    pub published: BTreeMap<Ipv4Net, RingBlock>,
     deed: WitnessSetRecord,
 }
 
@@ -167,7 +167,7 @@ impl LosslessMesh {
         let from = self.id(node);
         match effect {
             Effect::Send { to, message } => {
-                let to = (0..self.nodes.len()).find(|other| self.id(*other) == to).unwrap();
+                let Some(to) = (0..self.nodes.len()).find(|other| self.id(*other) == to) else { return };
                 if matches!(message, Message::Gift { .. }) {
                     self.offer = Some(message.clone());
                 }
