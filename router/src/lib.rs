@@ -19,6 +19,7 @@
 //! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
+mod access;
 pub mod api;
 mod bgp;
 mod bypass;

@@ -92,6 +92,8 @@ struct Entry {
     origin: PeerId,
     record: NameRecord,
     is_given: bool,
+    /// Whether it comes from a cluster with a secret of its own.
+    is_restricted: bool,
 }
 
 /// A name relative to the domain, in wire format.
@@ -136,13 +138,25 @@ impl MeshZone {
 
     /// Replaces or withdraws a member's records.
     pub fn put(&mut self, member: PeerId, contribution: Option<MemberRecords>) {
+        self.replace(member, contribution, false);
+    }
+
+    /// Like [`Self::put`], for a member whose records count only for names that no unrestricted member uses.
+    pub fn put_restricted(&mut self, member: PeerId, contribution: Option<MemberRecords>) {
+        self.replace(member, contribution, true);
+    }
+
+    fn replace(&mut self, member: PeerId, contribution: Option<MemberRecords>, is_restricted: bool) {
         for name in self.of_member.remove(&member).unwrap_or_default() {
             self.remove(member, &name);
         }
         self.holders.remove(&member);
         let Some(contribution) = contribution else { return };
         for (name, record, is_given) in records(&contribution) {
-            self.add(name.relative(), Entry { origin: member, record, is_given });
+            let is_reserved = name.relative() == SERVER || name.relative().starts_with(NEAREST);
+            if !(is_restricted && is_reserved) {
+                self.add(name.relative(), Entry { origin: member, record, is_given, is_restricted });
+            }
         }
         let pods = contribution.pods.into_iter().map(|(key, _)| key).collect();
         self.holders.insert(member, Holder { pods, addresses: contribution.addresses });
@@ -186,10 +200,12 @@ impl MeshZone {
     }
 
     /// The entries whose owner still holds the address. Static records hide all others, so that a pod cannot hijack their name.
+    /// The records of restricted members come last.
     fn valid_entries(&self, name: &[u8]) -> impl Iterator<Item = &Entry> {
         let valid_entries = || self.entries.get(name).into_iter().flatten().filter(|entry| self.is_valid(entry));
-        let is_given = valid_entries().any(|entry| entry.is_given);
-        valid_entries().filter(move |entry| entry.is_given || !is_given)
+        let rank = |entry: &Entry| (!entry.is_restricted, entry.is_given);
+        let highest = valid_entries().map(rank).max();
+        valid_entries().filter(move |entry| Some(rank(entry)) == highest)
     }
 
     fn is_valid(&self, entry: &Entry) -> bool {

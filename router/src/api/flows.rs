@@ -10,7 +10,7 @@ use meshwork_api::flows::{FlowPage, FlowQuery, MapQuery, NodeMap};
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::flows::FlowError;
-use crate::rpc::{Access, MAX_BODY, Method};
+use crate::rpc::{MAX_BODY, Method};
 
 /// Size limit of the flows or edges in a response to a local client.
 const LOCAL_BYTES: usize = 512 << 10;
@@ -25,7 +25,6 @@ pub(super) struct ReadFlows;
 
 impl Method for ReadFlows {
     const NAME: &'static str = "flows.read";
-    const ACCESS: Access = Access::Trusted;
     type Request = FlowQuery;
     type Response = FlowPage;
 }
@@ -34,7 +33,6 @@ pub(super) struct ReadMap;
 
 impl Method for ReadMap {
     const NAME: &'static str = "flows.map";
-    const ACCESS: Access = Access::Trusted;
     type Request = MapQuery;
     type Response = NodeMap;
 }

@@ -20,7 +20,7 @@ use crate::datapath::kernel::driver::KernelError;
 use crate::node::{NodeGone, NodeHandle};
 use crate::paths::nat;
 use crate::peering::control::inbound_probe::{self, Token};
-use crate::rpc::{Access, Caller, Method};
+use crate::rpc::{Caller, Method};
 
 const MAX_TESTED_PEERS: usize = 16;
 
@@ -34,7 +34,6 @@ pub(super) struct Observe;
 
 impl Method for Observe {
     const NAME: &'static str = "netcheck";
-    const ACCESS: Access = Access::Member;
     type Request = Token;
     type Response = Observation;
 }

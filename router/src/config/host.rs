@@ -78,6 +78,9 @@ pub struct HostSettings {
     pub(crate) node_encryption: NodeEncryption,
 
     #[command(flatten)]
+    pub(crate) cluster_ranges: super::ClusterRanges,
+
+    #[command(flatten)]
     pub(crate) service_proxy: super::ServiceProxySettings,
 
     #[command(flatten)]
@@ -97,6 +100,7 @@ impl HostSettings {
             let message = format!("more than {MAX_ALLOWED_SOURCES} entries; use shorter prefixes");
             return Err(ConfigError::value("--allow-source", message));
         }
+        self.cluster_ranges.validate()?;
         self.subnets.validate()?;
         self.tcp.resolve(|_| None)?;
         self.node_encryption.validate()

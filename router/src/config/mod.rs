@@ -4,6 +4,7 @@
 
 mod bgp;
 mod bgp_peer;
+mod cluster_ranges;
 mod datapath;
 mod defaults;
 mod dns;
@@ -36,6 +37,7 @@ pub(crate) use bgp::{BgpConfig, OutsideAccess};
 #[doc(hidden)]
 pub use bgp_peer::check_bgp_peer;
 pub(crate) use bgp_peer::{BgpPeer, NodeSelector};
+pub(crate) use cluster_ranges::ClusterRanges;
 pub use datapath::{DatapathSettings, Dscp, PortSpreading};
 pub use defaults::*;
 pub use dns::is_for_dns;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use meshwork_dns::zones::mesh::{MemberRecords, Reach};
+use meshwork_dns::zones::mesh::{self as served, MemberRecords, Reach};
 use meshwork_gossip::MemberState;
 use meshwork_ipam::Leases;
 use meshwork_tunnel::PathStatus;
@@ -100,6 +100,16 @@ impl MeshZone {
     /// Returns true once, when the zone is complete enough to answer NXDOMAIN.
     pub(crate) fn poll_complete(&mut self, now: Instant, mesh: &Mesh) -> bool {
         self.changed.is_empty() && self.sync_deadline.take_if(|at| now >= *at || mesh.is_synced()).is_some()
+    }
+}
+
+/// Applies the result of [`MeshZone::take_updates`].
+pub(crate) fn put_records(zone: &mut served::MeshZone, mesh: &Mesh, updates: Vec<(PeerId, Option<MemberRecords>)>) {
+    for (node, records) in updates {
+        match mesh.is_trusted(node) {
+            true => zone.put(node, records),
+            false => zone.put_restricted(node, records),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use meshwork_ipam::{Input, Member};
+use meshwork_ipam::{Distrust, Input, Member};
 use meshwork_wire::record::{FreeSpace, Pods, Removals, Ring, Seeds, SeedsRecord, WitnessSets};
 use meshwork_wire::{Incarnation, PeerId};
 
@@ -23,6 +23,8 @@ pub(crate) struct AllocatorFeed {
     members: BTreeMap<PeerId, Member>,
     seeds: BTreeMap<PeerId, SeedsRecord>,
     changed: BTreeSet<PeerId>,
+    /// As the allocator has it.
+    distrust: Distrust,
     expedited_until: Option<Instant>,
     retry_at: Option<Instant>,
     // The remaining fields hold what the allocator has not received yet.
@@ -80,14 +82,15 @@ impl AllocatorFeed {
         self.retry_at.unwrap_or(if is_urgent { now } else { batched })
     }
 
-    /// Sends members, then ring entries, then completed syncs: an entry is verified with its writer's key, and a sync
-    /// asserts that all earlier entries were delivered. A rollback goes first, because a sync would allow leasing. `send`
-    /// and `recover` return false if the queue is full.
+    /// Sends distrusted peers and members, then ring entries, then completed syncs: an entry is verified with its writer's key, and a sync
+    /// asserts that all earlier entries were delivered. A rollback goes first, because a sync would allow leasing. The
+    /// callbacks return false if the queue is full.
     pub(crate) fn flush(
         &mut self,
         now: Instant,
         mesh: &Mesh,
         peer_at: impl Fn(&Target) -> Option<PeerId>,
+        set_distrust: impl FnOnce(Distrust) -> bool,
         mut send: impl FnMut(Input) -> bool,
         recover: impl FnOnce(Incarnation, Input) -> bool,
     ) {
@@ -95,7 +98,9 @@ impl AllocatorFeed {
         self.superseded = self.superseded && !send(Input::Outranked);
         if self.members_pending {
             // Gossip reports no changes of this node's own entries.
-            for node in std::mem::take(&mut self.changed).into_iter().chain([mesh.me()]) {
+            // Whether a restricted cluster's removal counts depends on the removed peer too.
+            let removers = mesh.removals().writers().filter(|writer| gossip.confinement(*writer).is_some());
+            for node in std::mem::take(&mut self.changed).into_iter().chain(removers).chain([mesh.me()]) {
                 self.reload(mesh, node);
             }
             let resolve = |seed: &SeedName| match seed {
@@ -104,11 +109,16 @@ impl AllocatorFeed {
             };
             let named = mesh.config().seeds.iter().map(|seed| (seed.to_string(), resolve(seed))).collect();
             let seeds = Input::Seeds { named, others: self.seeds.clone() };
-            self.members_pending = !(send(Input::Members(self.members.clone())) && send(seeds));
+            let distrust = mesh.distrust();
+            let has_distrust = distrust == self.distrust || set_distrust(distrust.clone());
+            if has_distrust {
+                self.distrust = distrust;
+            }
+            self.members_pending = !(has_distrust && send(Input::Members(self.members.clone())) && send(seeds));
         }
         if !self.members_pending {
             self.rings.retain(|&origin| {
-                let parts = gossip.entries_of::<Ring>(origin).filter(|_| !mesh.trust().refuses(origin)).collect();
+                let parts = gossip.entries_of::<Ring>(origin).collect();
                 !send(Input::RingEntries { origin, parts })
             });
         }
@@ -163,7 +173,7 @@ mod tests {
                     sent.extend((attempts != full_at).then_some(input));
                     attempts != full_at
                 };
-                feed.flush(net.now, &net.mesh, |_| None, send, |_, _| true);
+                feed.flush(net.now, &net.mesh, |_| None, |_| true, send, |_, _| true);
             }
             let members = sent.iter().position(|input| matches!(input, Input::Members(all) if all.contains_key(&peer)));
             let ring = sent.iter().position(|input| matches!(input, Input::RingEntries { .. }));
@@ -180,7 +190,7 @@ mod tests {
         assert_eq!([now, later].map(|now| feed.deadline(now, batched)), [now, batched]);
         feed.superseded();
         assert_eq!(feed.deadline(later, batched), later);
-        feed.flush(later, &mesh, |_| None, |_| false, |_, _| false);
+        feed.flush(later, &mesh, |_| None, |_| false, |_| false, |_, _| false);
         assert_eq!(feed.deadline(later, batched), later + RETRY_INTERVAL);
     }
 }

@@ -1,6 +1,7 @@
 //! Status reasons that concern peers: overlapping ranges, mismatched secrets and versions, and isolation. Both sides of a
 //! conflict find it in each other's records, so both report it.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -36,12 +37,27 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
     }
     faults.extend(own_revocation(mesh));
     faults.extend(duplicate_cluster_name(mesh));
-    for (peer, refusal) in mesh.trust().refusals().filter(|(_, refusal)| refusal.is_wrong_cluster()) {
+    for (peer, refusal) in mesh.trust().refusals().filter(|(_, refusal)| refusal.is_misconfigured()) {
         faults.push(format!("{} is refused: {}", label(*peer, &refusal.nickname), refusal.reason()));
     }
     faults.extend(missing_secret(mesh));
     faults.extend(isolation(now, mesh));
     faults
+}
+
+/// Names the clusters that have a secret of their own, but can use any address.
+pub(crate) fn warnings(mesh: &Mesh) -> Vec<String> {
+    let trust = mesh.trust();
+    let is_unconfined = |cluster: &&str| {
+        *cluster != mesh.config().cluster && !trust.is_revoked(cluster) && !trust.cluster_ranges().binds(cluster)
+    };
+    let warning = |cluster| {
+        format!(
+            "cluster {cluster} has its own secret but can claim other clusters' addresses; confine it to its IPv4 pod \
+             range with --cluster-range {cluster}=CIDR"
+        )
+    };
+    trust.secrets().clusters().filter(is_unconfined).collect::<BTreeSet<_>>().into_iter().map(warning).collect()
 }
 
 /// Any member can claim this, so it is shown only while the node is isolated.

@@ -7,6 +7,7 @@ pub(crate) mod faults;
 pub(crate) mod keyrings;
 pub(crate) mod names;
 mod removals;
+mod replica;
 pub(crate) mod report;
 pub(crate) mod roster;
 #[cfg(test)]
@@ -26,16 +27,18 @@ use meshwork_api::model::{PeerName, PeerState};
 use meshwork_credentials::keychain::Enrollment;
 use meshwork_gossip::{Gossip, Member, MemberState};
 use meshwork_identity::Secrets;
+use meshwork_ipam::Distrust;
 use meshwork_state::KnownPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, RevocationRecord};
 use meshwork_wire::record::{PeerRecord, Peers};
 
 use self::removals::Removals;
+pub(crate) use self::replica::{Access, Confinement, Guarded, Replica};
 pub(crate) use self::trust::Trust;
 use self::unnamed::{PeerEvent, UnnamedEvents};
 pub(crate) use self::writer::{LinkDriver, OwnedStore, StoreWriter};
-use crate::config::{Config, MAX_TRUSTED_SUBNETS};
+use crate::config::{ClusterRanges, Config, MAX_TRUSTED_SUBNETS};
 use crate::observe::log::EventLog;
 
 /// Maximum addresses used per peer. Without a limit, one peer could make all others dial thousands.
@@ -45,16 +48,10 @@ pub(crate) const MAX_ENDPOINTS: usize = 16;
 pub(crate) const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Mesh {
-    config: Arc<Config>,
-    gossip: Gossip,
+    replica: Replica,
     events: EventLog,
     /// Locked because events are recorded through `&Mesh`.
     unnamed: Mutex<UnnamedEvents>,
-    /// Cache of the decoded records of admitted peers and of this node.
-    records: BTreeMap<PeerId, PeerRecord>,
-    /// Peers that are known only from disk, because gossip has had no record of them since startup.
-    remembered: BTreeMap<PeerId, KnownPeer>,
-    trust: Trust,
     removals: Removals,
     /// A neighbour has sent everything it had.
     has_synced: bool,
@@ -64,11 +61,17 @@ pub(crate) struct Mesh {
 impl Mesh {
     pub(crate) fn new(config: Arc<Config>, gossip: Gossip, trust: Trust, events: EventLog) -> Self {
         let (unnamed, records, remembered, removals) = Default::default();
-        Self { config, gossip, events, unnamed, records, remembered, trust, removals, has_synced: false }
+        let replica = Replica { config, gossip, records, remembered, trust };
+        Self { replica, events, unnamed, removals, has_synced: false }
+    }
+
+    /// Must precede all links.
+    pub(crate) fn confine_clusters(&mut self, ranges: ClusterRanges) {
+        self.replica.trust.set_cluster_ranges(ranges);
     }
 
     pub(crate) fn remember(&mut self, peers: BTreeMap<PeerId, KnownPeer>) {
-        self.remembered = peers;
+        self.replica.remembered = peers;
     }
 
     pub(crate) fn writer<C>(&mut self) -> StoreWriter<'_, C> {
@@ -80,35 +83,47 @@ impl Mesh {
     }
 
     pub(crate) fn gossip_mut(&mut self) -> &mut Gossip {
-        &mut self.gossip
+        &mut self.replica.gossip
     }
 
-    /// Rereads a peer's record and authenticates it. Returns whether the peer's admission changed.
+    /// Rereads a peer's record and authenticates it. Returns whether the peer's admission changed, or what it may write about.
     pub(crate) fn reload_record(&mut self, peer: PeerId) -> bool {
-        let admission = |trust: &Trust| (trust.refuses(peer), trust.excludes(peer));
-        let before = admission(&self.trust);
-        let record = self.gossip.get::<Peers>(peer, &());
-        let was_member = self.records.contains_key(&peer) || self.remembered.contains_key(&peer);
+        let admission = |Replica { trust, records, .. }: &Replica| {
+            let restricted = records.get(&peer).filter(|_| !trust.cluster_keys(peer).is_empty());
+            (
+                trust.refuses(peer),
+                trust.excludes(peer),
+                restricted.map(|record| (record.cluster.clone(), record.ranges)),
+            )
+        };
+        let before = admission(&self.replica);
+        let record = self.replica.gossip.get::<Peers>(peer, &());
+        let was_member = self.replica.records.contains_key(&peer) || self.replica.remembered.contains_key(&peer);
         if record.is_some() {
-            self.remembered.remove(&peer);
-        } else if peer != self.me() && self.gossip.latest(peer).is_some() {
+            self.replica.remembered.remove(&peer);
+        } else if peer != self.me() && self.replica.gossip.latest(peer).is_some() {
             // A peer's entries arrive together, so its record is not merely late.
-            self.trust.refuse_without_record(peer);
-        } else if self.gossip.member(peer).is_none() {
-            self.trust.forget(peer);
+            self.replica.trust.refuse_without_record(peer);
+        } else if self.replica.gossip.member(peer).is_none() {
+            self.replica.trust.forget(peer);
         }
-        match record.filter(|record| self.trust.admit(&self.gossip, &self.events, peer, record, was_member)) {
+        match record
+            .filter(|record| self.replica.trust.admit(&self.replica.gossip, &self.events, peer, record, was_member))
+        {
             Some(mut record) => {
                 record.endpoints.truncate(MAX_ENDPOINTS);
                 record.endpoints.retain(|endpoint| !meshwork_tunnel::is_stream_address(*endpoint));
                 record.clear.addresses.truncate(MAX_ENDPOINTS);
                 record.clear.trusted.truncate(MAX_TRUSTED_SUBNETS);
-                self.records.insert(peer, record)
+                if !self.replica.trust.cluster_keys(peer).is_empty() {
+                    confine(&mut record, &self.replica.config);
+                }
+                self.replica.records.insert(peer, record)
             }
-            None => self.records.remove(&peer),
+            None => self.replica.records.remove(&peer),
         };
         self.release_events(peer);
-        admission(&self.trust) != before
+        admission(&self.replica) != before
     }
 
     /// Records the events of peers whose record is overdue.
@@ -118,8 +133,8 @@ impl Mesh {
     }
 
     pub(crate) fn publish_record(&mut self, now: Instant, record: &PeerRecord) {
-        self.trust.publish(now, &mut self.gossip, &self.config);
-        if let Err(error) = self.gossip.put::<Peers>(now, &(), record) {
+        self.replica.trust.publish(now, &mut self.replica.gossip, &self.replica.config);
+        if let Err(error) = self.replica.gossip.put::<Peers>(now, &(), record) {
             tracing::error!(%error, "failed to publish this node's record");
         }
         self.reload_record(self.me());
@@ -127,16 +142,16 @@ impl Mesh {
 
     /// Replaces the secrets and authenticates every peer again. Returns the peers whose admission changed.
     pub(crate) fn set_secrets(&mut self, now: Instant, secrets: Secrets) -> Vec<PeerId> {
-        self.trust.set_secrets(secrets);
-        self.trust.publish(now, &mut self.gossip, &self.config);
-        let mut peers: Vec<PeerId> = self.gossip.members().map(|member| member.id).collect();
+        self.replica.trust.set_secrets(secrets);
+        self.replica.trust.publish(now, &mut self.replica.gossip, &self.replica.config);
+        let mut peers: Vec<PeerId> = self.replica.gossip.members().map(|member| member.id).collect();
         peers.retain(|peer| self.reload_record(*peer));
         peers
     }
 
     /// Returns the newly revoked identities. Takes full effect with the next [`Self::set_secrets`].
     pub(crate) fn set_enrollment(&mut self, enrollment: Enrollment) -> Vec<PeerId> {
-        let revoked = self.trust.set_enrollment(enrollment);
+        let revoked = self.replica.trust.set_enrollment(enrollment);
         for peer in revoked.iter().copied().filter(|peer| !self.nickname(*peer).is_empty()) {
             tracing::warn!(peer = self.label(peer), "peer revoked");
             self.peer_event(
@@ -150,7 +165,7 @@ impl Mesh {
 
     /// A member refused this node's identity.
     pub(crate) fn set_revoked_by(&mut self, peer: PeerId) {
-        self.trust.set_revoked_by(peer);
+        self.replica.trust.set_revoked_by(peer);
     }
 
     /// Revokes or readmits a cluster. Takes effect with the next [`Self::set_secrets`].
@@ -161,12 +176,12 @@ impl Mesh {
             false => EventKind::ClusterAdmitted { cluster: cluster.to_owned() },
         };
         self.events.record(kind, cluster, reason);
-        self.trust.set_revocation(cluster, record);
+        self.replica.trust.set_revocation(cluster, record);
     }
 
     /// A peer rejected this node because its cluster is revoked, or accepted it again.
     pub(crate) fn set_own_cluster_revoked(&mut self, revoked: bool) {
-        self.trust.set_own_cluster_revoked(revoked);
+        self.replica.trust.set_own_cluster_revoked(revoked);
     }
 
     pub(crate) fn neighbour_synced(&mut self) {
@@ -175,12 +190,12 @@ impl Mesh {
 
     /// The removal records that `origin` publishes have changed.
     pub(crate) fn removals_changed(&mut self, origin: PeerId) {
-        self.removals.reload(&self.gossip, origin);
+        self.removals.reload(&self.replica.gossip, origin);
     }
 
     /// Determines which peers are removed. Returns those that were removed or have returned since the last call.
     pub(crate) fn update_removed(&mut self) -> Vec<PeerId> {
-        let changed = self.removals.update(&self.gossip, &self.trust, |peer| self.remembered.contains_key(&peer));
+        let changed = self.removals.update(&self.replica);
         for (peer, by) in changed.iter().filter_map(|peer| Some((*peer, self.removals.remover(*peer)?))) {
             let reason = format!("{} took over its address blocks", self.label(by));
             self.peer_event(peer, EventKind::MemberRemoved { peer, by }, &reason);
@@ -189,22 +204,37 @@ impl Mesh {
     }
 }
 
+/// Removes from the record of a restricted cluster's node what would affect other clusters.
+fn confine(record: &mut PeerRecord, config: &Config) {
+    // A range that overlaps the local one would keep new nodes out of the ring.
+    let (theirs, ours) = (record.ranges.v6, config.range6);
+    if record.ranges.v4 != config.range4 && (theirs.contains(&ours) || ours.contains(&theirs)) {
+        record.ranges.v6 = ours;
+    }
+    let ranges = record.ranges.of_each_family();
+    record.overlay.retain(|address| ranges.iter().any(|range| range.contains(address)));
+    // The sidecar removes peers by this UID, which another cluster could copy.
+    if record.cluster != config.cluster {
+        record.node_uid.clear();
+    }
+}
+
 /// Queries.
 impl Mesh {
     pub(crate) fn me(&self) -> PeerId {
-        self.gossip.peer_id()
+        self.replica.gossip.peer_id()
     }
 
     pub(crate) fn config(&self) -> &Config {
-        &self.config
+        &self.replica.config
     }
 
-    pub(crate) fn gossip(&self) -> &Gossip {
-        &self.gossip
+    pub(crate) fn gossip(&self) -> &Replica {
+        &self.replica
     }
 
     pub(crate) fn trust(&self) -> &Trust {
-        &self.trust
+        &self.replica.trust
     }
 
     pub(crate) fn removals(&self) -> &Removals {
@@ -212,24 +242,24 @@ impl Mesh {
     }
 
     pub(crate) fn remembered(&self) -> &BTreeMap<PeerId, KnownPeer> {
-        &self.remembered
+        &self.replica.remembered
     }
 
     pub(crate) fn records(&self) -> &BTreeMap<PeerId, PeerRecord> {
-        &self.records
+        &self.replica.records
     }
 
     pub(crate) fn record(&self, peer: PeerId) -> Option<&PeerRecord> {
-        self.records.get(&peer)
+        self.replica.records.get(&peer)
     }
 
     /// Whether a peer is neither removed nor excluded, and so may be dialled and routed to. It may be unreachable.
     pub(crate) fn is_active(&self, peer: PeerId) -> bool {
-        !self.removals.contains(peer) && !self.trust.excludes(peer)
+        !self.removals.contains(peer) && !self.replica.trust.excludes(peer)
     }
 
     pub(crate) fn active(&self) -> impl Iterator<Item = Member> {
-        self.gossip.members().filter(|member| self.is_active(member.id))
+        self.replica.gossip.members().filter(|member| self.is_active(member.id))
     }
 
     /// Active peers that are alive, with their records.
@@ -239,11 +269,11 @@ impl Mesh {
     }
 
     pub(crate) fn is_alive(&self, peer: PeerId) -> bool {
-        self.gossip.member(peer).is_some_and(|member| member.state == MemberState::Alive)
+        self.replica.gossip.member(peer).is_some_and(|member| member.state == MemberState::Alive)
     }
 
     pub(crate) fn is_dead_or_unknown(&self, peer: PeerId) -> bool {
-        self.gossip.member(peer).is_none_or(|member| member.state == MemberState::Dead)
+        self.replica.gossip.member(peer).is_none_or(|member| member.state == MemberState::Dead)
     }
 
     /// Whether a peer is both removed and dead. Its gossip entries outlive its pods.
@@ -253,8 +283,8 @@ impl Mesh {
 
     /// Whether there are live peers, and the state of each has arrived.
     pub(crate) fn is_synced(&self) -> bool {
-        let mut alive = self.gossip.members().filter(|member| member.state == MemberState::Alive).peekable();
-        self.has_synced && alive.peek().is_some() && alive.all(|member| self.gossip.latest(member.id).is_some())
+        let mut alive = self.replica.gossip.members().filter(|member| member.state == MemberState::Alive).peekable();
+        self.has_synced && alive.peek().is_some() && alive.all(|member| self.replica.gossip.latest(member.id).is_some())
     }
 
     /// A peer's state in the API.
@@ -269,15 +299,15 @@ impl Mesh {
 
     /// The pod ranges of this node's cluster.
     pub(crate) fn pod_ranges(&self) -> [IpNet; 2] {
-        [self.config.range4.into(), self.config.range6.into()]
+        [self.replica.config.range4.into(), self.replica.config.range6.into()]
     }
 
     /// Empty until the peer's record arrives, shortly after its first link.
     pub(crate) fn nickname(&self, peer: PeerId) -> String {
         if peer == self.me() {
-            return self.config.nickname.clone();
+            return self.replica.config.nickname.clone();
         }
-        let stored = || self.remembered.get(&peer).map(|known| &known.nickname);
+        let stored = || self.replica.remembered.get(&peer).map(|known| &known.nickname);
         self.record(peer).map(|record| &record.nickname).or_else(stored).cloned().unwrap_or_default()
     }
 
@@ -301,7 +331,7 @@ impl Mesh {
     /// Records an event about a peer. A new peer's events wait for its nickname.
     pub(crate) fn peer_event(&self, peer: PeerId, kind: EventKind, reason: &str) {
         let event = PeerEvent { at: Instant::now(), peer, kind, reason: reason.to_owned() };
-        let is_new = self.nickname(peer).is_empty() && !self.trust.refuses(peer);
+        let is_new = self.nickname(peer).is_empty() && !self.replica.trust.refuses(peer);
         if let Some(event) = if is_new { self.unnamed().hold(event) } else { Some(event) } {
             self.events.record(event.kind, &self.label(peer), reason);
         }
@@ -318,45 +348,54 @@ impl Mesh {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.gossip.poll_timeout().into_iter().chain(self.unnamed().oldest().map(|(_, deadline)| deadline)).min()
+        self.replica
+            .gossip
+            .poll_timeout()
+            .into_iter()
+            .chain(self.unnamed().oldest().map(|(_, deadline)| deadline))
+            .min()
     }
 
     /// Records an event about this node.
     pub(crate) fn own_event(&self, kind: EventKind, reason: &str) {
-        self.events.record(kind, &self.config.nickname, reason);
+        self.events.record(kind, &self.replica.config.nickname, reason);
     }
 
     /// A node's cluster name, or an empty string. Nodes with this cluster's UID get the local name, so that they stay one
     /// cluster during a rolling rename. The UID is not authenticated, so it is ignored for holders of a cluster secret.
     pub(crate) fn cluster_of(&self, node: PeerId) -> &str {
-        let has_own_uid = || self.cluster_uid_of(node).is_some_and(|uid| uid == self.config.cluster_uid);
-        if node == self.me() || self.trust.cluster_keys(node).is_empty() && has_own_uid() {
-            return &self.config.cluster;
-        }
-        self.record(node).map_or("", |record| &record.cluster)
+        self.replica.cluster_of(node)
     }
 
     pub(crate) fn is_in_other_cluster(&self, node: PeerId) -> bool {
-        self.cluster_of(node) != self.config.cluster
+        self.cluster_of(node) != self.replica.config.cluster
     }
 
     /// Whether a node may inspect and use this node's pods: it holds a mesh secret or belongs to this cluster.
     pub(crate) fn is_trusted(&self, node: PeerId) -> bool {
-        let is_admitted = self.record(node).is_some() && !self.trust.excludes(node);
-        node == self.me() || is_admitted && (self.trust.has_mesh_secret(node) || !self.is_in_other_cluster(node))
+        self.replica.grants(node, Access::Trusted)
+    }
+
+    /// The peers that the allocator must not believe.
+    pub(crate) fn distrust(&self) -> Distrust {
+        let trust = &self.replica.trust;
+        let unproven = || trust.unproven().filter(|peer| *peer != self.me());
+        let in_revoked_cluster = unproven().filter(|peer| self.replica.is_revoked(*peer));
+        let identities = trust.revoked_identities().iter().copied().filter(|peer| *peer != self.me());
+        Distrust::new(identities.chain(in_revoked_cluster).collect(), unproven(), trust.revocation_count())
     }
 
     fn cluster_uid_of(&self, peer: PeerId) -> Option<String> {
-        Some(self.gossip.get::<Affiliations>(peer, &())?.uid).filter(|uid| !uid.is_empty())
+        self.replica.cluster_uid_of(peer)
     }
 
     fn service_ranges_of(&self, peer: PeerId) -> Vec<IpNet> {
-        self.gossip.get::<Affiliations>(peer, &()).map(|affiliation| affiliation.services).unwrap_or_default()
+        self.replica.gossip.get::<Affiliations>(peer, &()).map(|affiliation| affiliation.services).unwrap_or_default()
     }
 
     /// The nickname and cluster that a peer claims, even if it is refused.
     fn claimed_names(&self, peer: PeerId) -> Option<(&str, &str)> {
-        let refused = self.trust.refusal(peer).map(|refusal| (&*refusal.nickname, &*refusal.cluster));
+        let refused = self.replica.trust.refusal(peer).map(|refusal| (&*refusal.nickname, &*refusal.cluster));
         refused.or_else(|| self.record(peer).map(|record| (&*record.nickname, &*record.cluster)))
     }
 }

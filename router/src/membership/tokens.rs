@@ -46,7 +46,7 @@ pub(crate) fn publish(
 
 /// The tokens of this node and of the peers that have its secret.
 pub(crate) fn list(mesh: &Mesh) -> Vec<ListedToken> {
-    let peers = mesh.active().map(|member| member.id).filter(|peer| mesh.trust().has_mesh_secret(*peer));
+    let peers = mesh.active().map(|member| member.id);
     let others = peers.flat_map(|peer| mesh.gossip().entries_of::<IssuedTokens>(peer).map(move |entry| (peer, entry)));
     let own = mesh.gossip().own::<IssuedTokens>().map(|entry| (mesh.me(), entry));
     let is_ephemeral = |issuer, id| mesh.gossip().get::<EphemeralTokens>(issuer, &id).is_some();

@@ -6,12 +6,14 @@
 //!
 //! Invariants:
 //! - A peer's entries are used only while its authenticators verify.
-//! - The holder of a cluster secret can neither claim another cluster nor revoke any.
+//! - The holder of a cluster secret can neither claim another cluster nor revoke any, and declares only ranges
+//!   within `--cluster-range`.
 //! - Every node that learns of a revocation stores, enforces and republishes it. The higher revision wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use ipnet::IpNet;
 use meshwork_api::event::EventKind;
 use meshwork_credentials::keychain::{Enrollment, Entitlement};
 use meshwork_gossip::Gossip;
@@ -22,7 +24,7 @@ use meshwork_wire::cluster::{AffiliationRecord, Affiliations, RevocationRecord, 
 use meshwork_wire::record::PeerRecord;
 
 use super::names::label;
-use crate::config::Config;
+use crate::config::{ClusterRanges, Config};
 use crate::observe::log::EventLog;
 
 /// Bounded because every node republishes all of them.
@@ -33,6 +35,7 @@ const MAX_REVISION: u64 = u64::MAX / 2;
 
 pub(crate) struct Trust {
     secrets: Secrets,
+    cluster_ranges: ClusterRanges,
     revocations: BTreeMap<String, RevocationRecord>,
     /// Peers that prove no secret for the cluster that they claim. Their entries are ignored.
     refused: BTreeMap<PeerId, Refusal>,
@@ -54,6 +57,8 @@ pub(crate) struct Refusal {
     pub(super) nickname: String,
     pub(super) cluster: String,
     standing: Membership,
+    /// A range that it declares and that its cluster may not use.
+    forbidden_range: Option<IpNet>,
 }
 
 impl Refusal {
@@ -62,10 +67,19 @@ impl Refusal {
         matches!(self.standing, Membership::OfAnother(_))
     }
 
+    /// Whether the peer holds an accepted secret, and so is refused for its settings.
+    pub(super) fn is_misconfigured(&self) -> bool {
+        matches!(self.standing, Membership::OfAnother(_) | Membership::Member(_))
+    }
+
     pub(crate) fn reason(&self) -> String {
         let claimed = &self.cluster;
-        match &self.standing {
-            Membership::OfAnother(actual) => format!(
+        match (&self.standing, self.forbidden_range) {
+            (_, Some(range)) => format!(
+                "its range {range} is not among those of cluster {claimed}; correct its --ipam-range, or add \
+                 --cluster-range {claimed}={range} here"
+            ),
+            (Membership::OfAnother(actual), _) => format!(
                 "it has the secret of cluster {actual} but claims to be in cluster {claimed}; start it with --cluster \
                  {actual}, or give it the secret of its own cluster"
             ),
@@ -79,6 +93,7 @@ impl Trust {
         let (refused, without_record, revoked_peers, cluster_keys, enrollment, revoked_by) = Default::default();
         Self {
             secrets,
+            cluster_ranges: ClusterRanges::default(),
             revocations,
             refused,
             without_record,
@@ -92,6 +107,29 @@ impl Trust {
 
     pub(crate) fn secrets(&self) -> &Secrets {
         &self.secrets
+    }
+
+    pub(crate) fn cluster_ranges(&self) -> &ClusterRanges {
+        &self.cluster_ranges
+    }
+
+    pub(super) fn set_cluster_ranges(&mut self, ranges: ClusterRanges) {
+        self.cluster_ranges = ranges;
+    }
+
+    /// The peers in gossip that are excluded.
+    pub(super) fn unproven(&self) -> impl Iterator<Item = PeerId> {
+        self.refused.keys().chain(&self.without_record).chain(&self.revoked_peers).copied()
+    }
+
+    /// The number of identities and clusters that were ever revoked.
+    pub(super) fn revocation_count(&self) -> usize {
+        self.enrollment.revoked.len() + self.revocations.len()
+    }
+
+    /// Whether a rotated keyring lists a peer as a holder of the mesh secret.
+    pub(super) fn is_mesh_entitled(&self, peer: PeerId) -> bool {
+        self.entitlement(peer).is_some_and(|own| own.cluster.is_none())
     }
 
     /// Whether a peer must get no traffic.
@@ -182,7 +220,7 @@ impl Trust {
 
     /// Peers that have no accepted secret.
     pub(super) fn without_secret(&self) -> impl Iterator<Item = PeerId> {
-        let strangers = self.refused.iter().filter(|(_, refusal)| !refusal.is_wrong_cluster());
+        let strangers = self.refused.iter().filter(|(_, refusal)| refusal.standing == Membership::Stranger);
         strangers
             .map(|(peer, _)| peer)
             .chain(&self.revoked_peers)
@@ -245,19 +283,29 @@ impl Trust {
         was_member: bool,
     ) -> bool {
         let before = self.forget(peer);
-        match self.standing(gossip, peer, &record.cluster) {
-            Membership::Member(keys) => {
-                if !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()) {
+        let standing = self.standing(gossip, peer, &record.cluster);
+        let is_restricted = match &standing {
+            Membership::Member(keys) => !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()),
+            Membership::CutOff => true,
+            Membership::OfAnother(_) | Membership::Stranger => false,
+        };
+        let mut ranges = record.ranges.of_each_family().into_iter();
+        let forbidden_range =
+            ranges.find(|range| is_restricted && !self.cluster_ranges.permits(&record.cluster, *range));
+        match standing {
+            Membership::Member(keys) if forbidden_range.is_none() => {
+                if is_restricted {
                     self.cluster_keys.insert(peer, keys);
                 }
             }
-            Membership::CutOff => drop(self.revoked_peers.insert(peer)),
+            Membership::CutOff if forbidden_range.is_none() => drop(self.revoked_peers.insert(peer)),
             // The peer missed a secret rotation or was excluded by it. Its blocks can still be taken over.
             Membership::Stranger if was_member && self.secrets.clusters().next().is_none() => {
                 self.revoked_peers.insert(peer);
             }
-            standing @ (Membership::OfAnother(_) | Membership::Stranger) => {
-                let refusal = Refusal { nickname: record.nickname.clone(), cluster: record.cluster.clone(), standing };
+            standing => {
+                let (nickname, cluster) = (record.nickname.clone(), record.cluster.clone());
+                let refusal = Refusal { nickname, cluster, standing, forbidden_range };
                 if before.is_none_or(|before| before.standing != refusal.standing) {
                     let (name, reason) = (label(peer, &record.nickname), refusal.reason());
                     tracing::warn!(peer = name, reason, "peer refused");

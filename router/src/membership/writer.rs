@@ -6,12 +6,11 @@ use std::time::Instant;
 
 use meshwork_gossip::{Gossip, PublishError};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::Store;
 
-use super::Mesh;
+use super::{Guarded, Mesh};
 
 /// Assigns a store to the component that publishes this node's entries in it.
-pub(crate) trait OwnedStore: Store {
+pub(crate) trait OwnedStore: Guarded {
     type Writer;
 }
 
@@ -29,15 +28,15 @@ impl<'a, C> StoreWriter<'a, C> {
         key: &S::Key,
         value: &S::Value,
     ) -> Result<(), PublishError> {
-        self.0.gossip.put::<S>(now, key, value)
+        self.0.replica.gossip.put::<S>(now, key, value)
     }
 
     pub(crate) fn remove<S: OwnedStore<Writer = C>>(&mut self, now: Instant, key: &S::Key) {
-        self.0.gossip.remove::<S>(now, key);
+        self.0.replica.gossip.remove::<S>(now, key);
     }
 
     pub(crate) fn send(&mut self, now: Instant, to: PeerId, topic: u16, payload: Vec<u8>) {
-        self.0.gossip.send(now, to, topic, payload);
+        self.0.replica.gossip.send(now, to, topic, payload);
     }
 }
 
@@ -54,7 +53,7 @@ pub(crate) struct LinkDriver<'a>(pub(super) &'a mut Mesh);
 
 impl LinkDriver<'_> {
     pub(crate) fn gossip_mut(&mut self) -> &mut Gossip {
-        &mut self.0.gossip
+        &mut self.0.replica.gossip
     }
 }
 

@@ -19,6 +19,7 @@ use meshwork_wire::service::Services;
 use meshwork_wire::{PeerId, frame};
 
 use super::{FatalError, Node, lease_own_address};
+use crate::access::admits_message;
 use crate::config::RingStart;
 use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
@@ -65,6 +66,7 @@ impl Node {
             Event::Message { from, .. }
                 if self.mesh.trust().refuses(from) || self.mesh.trust().is_revoked_identity(from) => {}
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
+                Ok(message) if !admits_message(&self.mesh, from, &message) => {}
                 Ok(message) => {
                     self.retries.received(&message);
                     if let Some(message) = self.group_commit.received(now, from, message, self.mesh.gossip().backoff())
@@ -102,7 +104,7 @@ impl Node {
 
     pub(super) fn deliver_group(&mut self, now: Instant) {
         for (from, message, _) in self.group_commit.take_due(now) {
-            if !self.mesh.trust().refuses(from) {
+            if admits_message(&self.mesh, from, &message) {
                 self.deliver(now, from, message);
             }
         }
@@ -175,11 +177,14 @@ impl Node {
         }
     }
 
-    /// A peer was admitted, refused or revoked.
+    /// A peer was admitted, refused or revoked, so other entries of it may count than before.
     fn admission_changed(&mut self, now: Instant, peer: PeerId) {
         // A refused peer loses its routes without waiting for a batch.
         self.dirty.overlay |= self.mesh.trust().excludes(peer);
         self.allocator_feed.ring_changed(peer);
+        self.small_blocks.peer_changed(&self.mesh, peer);
+        self.node_addresses.reload(&self.mesh, peer);
+        self.subnets.reload(&self.mesh, peer);
         self.presence_changed(now, peer);
     }
 

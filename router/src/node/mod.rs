@@ -186,6 +186,7 @@ impl Node {
         let gossip = Gossip::new(Arc::clone(&identity), run.incarnation, now);
         let trust = Trust::new(parts.secrets, restored.revocations.clone());
         let mut mesh = Mesh::new(Arc::clone(&config), gossip, trust, events.clone());
+        mesh.confine_clusters(settings.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
 
         let pods = LocalPods::new(&view.leases, &existing_links(&mut netlink));
@@ -227,7 +228,7 @@ impl Node {
             allocator_batch: Batch::default(),
             datapath_batch: Batch::default(),
             work: Work::default(),
-            rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity)),
+            rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity), crate::access::callers_of),
             fallback: Fallback::new(
                 tcp,
                 Arc::clone(&identity),

@@ -50,6 +50,7 @@ impl Node {
             now,
             &self.mesh,
             |target| self.peering.peer_at(target),
+            |distrust| self.io.allocator.set_distrust(distrust),
             |input| self.io.allocator.input(input),
             |incarnation, state| self.io.allocator.catch_up(incarnation, state),
         );
@@ -111,7 +112,7 @@ impl Node {
                 self.io.store.save_in_background("the deletion of a DNS record", Update::DnsRecords(name, records));
             }
             let updates = self.zone.take_updates(&self.mesh, self.own.addresses(), leases, self.static_records.all());
-            server.book().change(|zones| updates.into_iter().for_each(|(node, records)| zones.mesh.put(node, records)));
+            server.book().change(|zones| dns::zone::put_records(&mut zones.mesh, &self.mesh, updates));
         }
         if (self.zone.poll_reach(now) || is_due)
             && let Some(reach) = self.zone.update_reach(&self.mesh, &self.io.tunnel.active_paths())

@@ -80,6 +80,7 @@ impl Node {
         let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
         let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
+            .chain(membership::faults::warnings(&self.mesh))
             .chain(self.health.service_proxy.warnings.iter().cloned())
             .chain(self.subnets.warnings(&self.mesh))
             .collect()

@@ -226,7 +226,7 @@ fn only_trusted_peers_of_the_same_range_define_pools() {
         let mut catalog = Catalog::new(RANGE);
         catalog.insert(definition("db", "10.40.0.0/24", true));
         catalog.entries().iter().for_each(|(id, entry)| net.publish::<PoolDefinitions>(peer, id, entry));
-        assert!(pools.peer_changed(&net.mesh, peer));
+        assert_eq!(pools.peer_changed(&net.mesh, peer), peer != own_secret, "its entries cannot even be read");
         pools.update(net.now, &mut net.mesh.writer());
         assert_eq!(pools.resolution.all.len(), accepted);
     }

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use super::callers::CallerLimits;
 use super::message::{Exchange, Message, Role, RpcNonces, Sequence};
 use super::{Call, Caller, Outcome, PendingCall, RPC_TOPIC, Refusal, Request, RpcError};
-use crate::membership::{OwnedStore, StoreWriter};
+use crate::membership::{Access, Mesh, OwnedStore, StoreWriter};
 
 /// Requests that await a response.
 const MAX_PENDING: usize = 1024;
@@ -26,6 +26,8 @@ impl OwnedStore for RpcNonces {
 
 pub(crate) struct Rpc {
     identity: Arc<Identity>,
+    /// Who may call a method.
+    callers_of: fn(&str) -> Option<Access>,
     nonce: u64,
     sent: u64,
     pending: BTreeMap<(PeerId, u64), (Exchange, oneshot::Sender<Outcome>)>,
@@ -49,13 +51,18 @@ enum Destination {
 }
 
 impl Rpc {
-    pub(crate) fn new(now: Instant, mesh: &mut StoreWriter<'_, Self>, identity: Arc<Identity>) -> Self {
+    pub(crate) fn new(
+        now: Instant,
+        mesh: &mut StoreWriter<'_, Self>,
+        identity: Arc<Identity>,
+        callers_of: fn(&str) -> Option<Access>,
+    ) -> Self {
         let (nonce, (calls, unaccepted)) = (crate::random::number(), mpsc::channel(MAX_RUNNING));
         if let Err(error) = mesh.put::<RpcNonces>(now, &(), &nonce) {
             tracing::error!(%error, "failed to announce that this node accepts requests");
         }
         let (pending, callers, running) = (BTreeMap::new(), BTreeMap::new(), Arc::new(Semaphore::new(MAX_RUNNING)));
-        Self { identity, nonce, sent: 0, pending, callers, running, calls, unaccepted: Some(unaccepted) }
+        Self { identity, callers_of, nonce, sent: 0, pending, callers, running, calls, unaccepted: Some(unaccepted) }
     }
 
     /// The queue of received calls. Only the first one returned is ever filled.
@@ -74,7 +81,7 @@ impl Rpc {
         let call = PendingCall { peer: name(), outcome };
         if peer == mesh.me() {
             let permit = self.reserve().ok_or_else(|| RpcError::RateLimited { peer: name() })?;
-            self.start(Call { caller: Caller { peer, is_trusted: true }, request }, Destination::Local(reply), permit);
+            self.start(self.authorize(mesh, peer, request), Destination::Local(reply), permit);
             return Ok(call);
         }
         let unreachable = || RpcError::Unreachable { peer: name() };
@@ -144,8 +151,14 @@ impl Rpc {
             return tracing::debug!(peer = mesh.label(peer), "ignored a request for an earlier process");
         };
         limits.begin();
-        let call = Call { caller: Caller { peer, is_trusted: mesh.is_trusted(peer) }, request };
+        let call = self.authorize(mesh, peer, request);
         self.start(call, Destination::Remote { peer, id, exchange }, permit);
+    }
+
+    fn authorize(&self, mesh: &Mesh, peer: PeerId, request: Request) -> Call {
+        let is_permitted =
+            (self.callers_of)(&request.method).is_some_and(|callers| mesh.gossip().grants(peer, callers));
+        Call { caller: Caller { peer, is_trusted: mesh.is_trusted(peer) }, is_permitted, request }
     }
 
     fn reserve(&self) -> Option<OwnedSemaphorePermit> {

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::Request;
 
 /// Published by nodes that accept requests. The value is random for each process.
-pub(super) struct RpcNonces;
+pub(crate) struct RpcNonces;
 
 impl Store for RpcNonces {
     const ID: StoreId = StoreId(17);

@@ -28,28 +28,18 @@ pub(crate) const MAX_BODY: usize = 15_000;
 /// Enough for the checks of a connectivity test over a path with a round-trip time of several seconds.
 const MAX_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A kind of request. Bodies are JSON, so that fields can be added with `serde(default)`.
+/// A kind of request. Bodies are JSON, so that fields can be added with `serde(default)`. It needs a row in `access`.
 pub(crate) trait Method {
     const NAME: &'static str;
-    const ACCESS: Access;
     type Request: Serialize + DeserializeOwned + Send + 'static;
     type Response: Serialize + DeserializeOwned + Send + 'static;
-}
-
-/// Which nodes may call a method.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// Any admitted member.
-    Member,
-    /// Holders of a mesh secret, and members of the responder's cluster.
-    Trusted,
 }
 
 /// The authenticated origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) peer: PeerId,
-    /// It has [`Access::Trusted`].
+    /// It holds a mesh secret, or is in this node's cluster.
     pub(crate) is_trusted: bool,
 }
 
@@ -130,6 +120,7 @@ impl PendingCall {
 #[derive(Debug)]
 pub(crate) struct Call {
     caller: Caller,
+    is_permitted: bool,
     request: Request,
 }
 
@@ -143,7 +134,7 @@ impl Call {
         self,
         handler: impl FnOnce(Caller, M::Request) -> F,
     ) -> Outcome {
-        if M::ACCESS == Access::Trusted && !self.caller.is_trusted {
+        if !self.is_permitted {
             return Err(Refusal::Forbidden);
         }
         let request = serde_json::from_slice(&self.request.body)

@@ -8,17 +8,17 @@ use tokio::sync::mpsc;
 
 use super::callers::{BURST, CallerLimits, MAX_CONCURRENT};
 use super::*;
+use crate::access::callers_of;
 use crate::membership::Mesh;
 use crate::testing::{Fixture, identity, node, secrets};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns its request.
+/// Returns its request, under the name of a method with the wanted access.
 struct Echo<const TRUSTED: bool>;
 
 impl<const TRUSTED: bool> Method for Echo<TRUSTED> {
-    const NAME: &'static str = "echo";
-    const ACCESS: Access = if TRUSTED { Access::Trusted } else { Access::Member };
+    const NAME: &'static str = if TRUSTED { "flows.read" } else { "netcheck" };
     type Request = String;
     type Response = String;
 }
@@ -45,8 +45,8 @@ impl Pair {
             }
         };
         let (now, me) = (net.now, net.mesh.me());
-        let caller = Rpc::new(now, &mut net.peer(peer).writer(), identity(2));
-        let mut server = Rpc::new(now, &mut net.mesh.writer(), identity(1));
+        let caller = Rpc::new(now, &mut net.peer(peer).writer(), identity(2), callers_of);
+        let mut server = Rpc::new(now, &mut net.mesh.writer(), identity(1), callers_of);
         net.run(2);
         net.peer(peer).reload_record(me);
         Self { calls: server.accept(), net, peer, caller, server }
@@ -111,7 +111,7 @@ async fn a_relay_can_neither_read_nor_replay_nor_alter_a_call() {
     (0..2 * BURST as u32).for_each(|_| assert!(!pair.serve::<Echo<true>>(&request), "a replay"));
     assert!(pair.echo::<true>("next").await.is_ok(), "replays must not use up the caller's rate limit");
 
-    pair.server = Rpc::new(pair.net.now, &mut pair.net.mesh.writer(), identity(1));
+    pair.server = Rpc::new(pair.net.now, &mut pair.net.mesh.writer(), identity(1), callers_of);
     pair.calls = pair.server.accept();
     assert!(!pair.serve::<Echo<true>>(&request), "a replay after a restart");
     pair.net.run(2);
@@ -160,7 +160,7 @@ async fn a_caller_that_exceeds_its_burst_is_told_so_and_recovers() {
 #[test]
 fn older_and_dead_peers_fail_at_once() {
     let mut net = Fixture::new(&[]);
-    let (peer, mut rpc) = (net.join(2, &[]), Rpc::new(net.now, &mut net.mesh.writer(), identity(1)));
+    let (peer, mut rpc) = (net.join(2, &[]), Rpc::new(net.now, &mut net.mesh.writer(), identity(1), callers_of));
     let mut call = |net: &mut Fixture| {
         let request = Request::new::<Echo<true>>(&String::new()).unwrap();
         rpc.call(net.now, &mut net.mesh.writer(), peer, request).unwrap_err()

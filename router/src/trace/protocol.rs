@@ -1,4 +1,4 @@
-//! The coordinator's requests to agents. All need [`Access::Trusted`]: they send packets as a pod or reveal rules.
+//! The coordinator's requests to agents. Only trusted peers may make them: they send packets as a pod or reveal rules.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::flow::{Flow, Header};
 use crate::health::packet::Protocol;
 use crate::loss::Loss;
-use crate::rpc::{Access, Method};
+use crate::rpc::Method;
 
 /// What the names of these methods start with.
 pub(crate) const METHOD_PREFIX: &str = "trace.";
@@ -20,7 +20,6 @@ macro_rules! methods {
     ($($request:ident = $name:literal -> $response:ty;)*) => {$(
         impl Method for $request {
             const NAME: &'static str = $name;
-            const ACCESS: Access = Access::Trusted;
             type Request = Self;
             type Response = $response;
         }

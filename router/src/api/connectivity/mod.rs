@@ -26,7 +26,7 @@ use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::connectivity::{Client, ClusterTarget, PairTarget, Participant};
 use crate::node::NodeGone;
-use crate::rpc::{Access, Caller, Method, RpcError};
+use crate::rpc::{Caller, Method, RpcError};
 
 /// Covers gossip and the rounds of a client on the slowest path.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -46,7 +46,6 @@ pub(super) struct Step;
 
 impl Method for Step {
     const NAME: &'static str = "connectivity";
-    const ACCESS: Access = Access::Trusted;
     type Request = TestRequest;
     type Response = TestResponse;
 }

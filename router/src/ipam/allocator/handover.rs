@@ -119,6 +119,7 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         | Request::CatchUp { .. }
         | Request::Above(_)
         | Request::SmallBlockPeers(_)
+        | Request::Distrust(_)
         | Request::EphemeralNodes(_)
         | Request::Withhold(..)) => {
             return Some(request);

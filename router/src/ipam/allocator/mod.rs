@@ -185,6 +185,11 @@ impl Allocator {
         self.requests.try_send(Request::SmallBlockPeers(peers)).is_ok()
     }
 
+    /// Sets the peers that are not believed. Returns false if the queue is full.
+    pub(crate) fn set_distrust(&self, distrust: meshwork_ipam::Distrust) -> bool {
+        self.requests.try_send(Request::Distrust(distrust)).is_ok()
+    }
+
     /// Sets and stores the ephemeral nodes with their timeouts in seconds. Returns false if the queue is full.
     pub(crate) fn set_ephemeral_nodes(&self, nodes: BTreeMap<PeerId, u32>) -> bool {
         self.requests.try_send(Request::EphemeralNodes(nodes)).is_ok()

@@ -10,7 +10,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use meshwork_ipam::{Change, Decision, Effect, Input, Ipam, Lease, LeaseError, LeaseRequest, LeaveError, RemovalError};
+use meshwork_ipam::{
+    Change, Decision, Distrust, Effect, Input, Ipam, Lease, LeaseError, LeaseRequest, LeaveError, RemovalError,
+};
 use meshwork_state::{NodeState, StateError};
 use meshwork_wire::record::PodKey;
 use meshwork_wire::{Incarnation, PeerId};
@@ -41,6 +43,7 @@ pub(super) enum Request {
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     SmallBlockPeers(BTreeSet<PeerId>),
+    Distrust(Distrust),
     EphemeralNodes(BTreeMap<PeerId, u32>),
     Withhold(u64, BTreeSet<Ipv4Addr>),
     Write { update: Update, reply: WriteReply },
@@ -245,6 +248,7 @@ impl Worker {
             Request::CatchUp { incarnation, former } => self.catch_up(incarnation, former),
             Request::Above(incarnation) => self.go_on_above(incarnation),
             Request::SmallBlockPeers(peers) => self.ipam.set_small_block_peers(peers),
+            Request::Distrust(distrust) => self.ipam.set_distrust(distrust),
             Request::EphemeralNodes(nodes) => self.set_ephemeral_nodes(&nodes),
             Request::Withhold(number, addresses) => {
                 self.ipam.withhold(addresses);

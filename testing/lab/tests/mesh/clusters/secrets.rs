@@ -16,11 +16,13 @@ const REQUESTS: u32 = 400;
 const SECRET_B: &str = "2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b2b";
 const SECRET_C: &str = "3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c3c";
 
-/// `h1` and `h2` have the mesh secret, `h3` and `h4` only cluster b's, and `h5` only cluster c's.
+/// `h1` and `h2` have the mesh secret, `h3` and `h4` only cluster b's, and `h5` only cluster c's. Cluster b is confined to its
+/// range, and c shares that of the mesh.
 fn mesh(name: &str) -> Lab {
     let directory = format!("/run/meshlab/{name}");
     let knows = |lab: Builder, host: u16, cluster: &str| {
         let secrets = format!("b={directory}/of-b,c={directory}/of-c");
+        let lab = lab.environment(host, "MESHD_CLUSTER_RANGE", "b=10.64.0.0/12,b=fd4d:6573:6878::/48");
         lab.environment(host, "MESHD_CLUSTER", cluster).environment(host, "MESHD_CLUSTER_SECRET", &secrets)
     };
     let lab = Lab::build(name).unwrap().hosts(5);
@@ -87,6 +89,28 @@ fn a_cluster_secret_admits_nodes_only_to_that_cluster() {
     lab.host(4).start_with(&["--cluster", "b"]).unwrap();
     reach(&of_a, &of_b);
     reach(&of_b, &of_a);
+}
+
+#[test]
+fn a_confined_cluster_gets_no_addresses_of_another_range() {
+    let file = "/run/meshlab/confined/of-b";
+    let lab = Lab::build("confined").unwrap().hosts(2).secret(2, SECRET_B).environment(2, "MESHD_CLUSTER", "b");
+    let lab = lab.environment(1, "MESHD_CLUSTER_SECRET", &format!("b={file}")).without_daemons().unwrap();
+    fs::write(file, SECRET_B).unwrap();
+    let (owner, other) = (lab.host(1), lab.host(2));
+    owner.start_with(&["--cluster-range", "b=10.64.0.0/12"]).unwrap();
+    other.start().unwrap();
+    wait_for_reason(owner, &["h2", "10.32.0.0/12 is not among those of cluster b", "--cluster-range"]);
+    // Long enough for several requests for addresses.
+    std::thread::sleep(Duration::from_secs(3));
+    assert!(other.get::<Status>("/v1/status").unwrap().overlay.is_empty());
+
+    // An installation without the setting keeps working, and is warned.
+    owner.kill().unwrap();
+    owner.start_with(&[]).unwrap();
+    [owner, other].into_iter().for_each(healthy);
+    let status = owner.meshctl(&["status"]).unwrap();
+    assert!(status.contains("--cluster-range b=CIDR"), "{status}");
 }
 
 #[test]

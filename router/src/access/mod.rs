@@ -1,0 +1,160 @@
+//! Who may write what: one row for every gossip store, IPAM message and RPC method.
+//!
+//! A row names the writers, and what a restricted cluster (one that is admitted by `--cluster-secret`) may write about. Where it
+//! has no condition, a value can only describe its writer. Code that reads or writes a store without a row does not compile,
+//! nor does a message without one, and a method without one is refused.
+
+#[cfg(test)]
+mod arbitrary_tests;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use meshwork_credentials::ledger::{EphemeralTokens, IssuedTokens};
+use meshwork_credentials::status::SecretStatuses;
+use meshwork_ipam::{Message, Promise};
+use meshwork_wire::PeerId;
+use meshwork_wire::cluster::{Affiliations, Revocations};
+use meshwork_wire::host::Hosts;
+use meshwork_wire::labels::{LabelRequests, PodLabels};
+use meshwork_wire::record::{
+    FreeSpace, Groups, Links, NameData, NameRecord, Names, Peers, Pods, Removals, Ring, Seeds, WitnessSets,
+};
+use meshwork_wire::service::Services;
+
+use crate::fallback::TcpListeners;
+use crate::floating::FloatingEntries;
+use crate::ipam::ephemeral::Lifetimes;
+use crate::ipam::small_blocks::SmallBlockSupport;
+use crate::membership::{Access, Confinement, Guarded, Mesh};
+use crate::paths::native::NativeRecords;
+use crate::pools::{PoolDefinitions, PoolMembers};
+use crate::rpc::message::RpcNonces;
+use crate::subnets::{Advertisements, RouteSites};
+
+macro_rules! stores {
+    ($($store:ty: $writers:ident $(, |$it:ident, $key:pat_param, $value:pat_param| $condition:expr)?;)*) => {
+        $(impl Guarded for $store {
+            const WRITERS: Access = Access::$writers;
+
+            fn is_within(_writer: &Confinement<'_>, _key: &Self::Key, _value: &Self::Value) -> bool {
+                $(let ($it, $key, $value) = (_writer, _key, _value); if !$condition { return false; })?
+                true
+            }
+        })*
+
+        #[cfg(test)]
+        fn for_each_store(attacker: &mut tests::Attacker<'_>) {
+            $(attacker.write::<$store>();)*
+        }
+    };
+}
+
+stores! {
+    // Membership. `Trust` authenticates the first two, and refuses a record whose ranges are outside `--cluster-range`.
+    Peers: Anyone;
+    Affiliations: Anyone;
+    // Gossip itself reads these to find routes, which may lead through any node.
+    Links: Anyone;
+    // Each needs an authenticator under the mesh secret.
+    Revocations: Anyone;
+    // A peer that has missed a rotation needs these to catch up.
+    SecretStatuses: Anyone;
+    TcpListeners: Anyone;
+    IssuedTokens: MeshSecret;
+    EphemeralTokens: MeshSecret;
+    RpcNonces: Member;
+
+    // IPAM. The allocator discards the claims of former members.
+    Ring: Known, |it, prefix, block| it.owns(IpNet::V4(*prefix)) && (it.shares_range() || it.includes(block.owner));
+    Removals: Member, |it, peer, _| it.includes(*peer);
+    WitnessSets: Known;
+    SmallBlockSupport: Known;
+    FreeSpace: SameRange;
+    Seeds: SameRange;
+    // It also shows that the writer's release forgets removed peers, which all relays of gossip must do.
+    Lifetimes: Anyone;
+    PoolDefinitions: Trusted;
+    PoolMembers: Trusted;
+    FloatingEntries: Member, |it, address, _| it.owns(IpAddr::V4(*address));
+
+    // Pods and names. Policy and services count an address only on the node that owns it, and the mesh zone ranks a
+    // restricted cluster's names last.
+    Pods: Member, |it, _, pod| pod.addresses.iter().all(|address| it.may_name(*address));
+    Names: Member, |it, _, records| records.iter().filter_map(address_of).all(|address| it.may_name(address));
+    Services: Member;
+    LabelRequests: Member;
+    PodLabels: Member;
+    Groups: Member;
+
+    // Routes. Subnets are routed only as `--accept-route` allows.
+    Hosts: Trusted;
+    NativeRecords: Trusted;
+    Advertisements: Member;
+    RouteSites: Member;
+}
+
+/// Whether an IPAM message counts.
+pub(crate) fn admits_message(mesh: &Mesh, from: PeerId, message: &Message) -> bool {
+    let row = |senders, condition: &dyn Fn(&Confinement<'_>) -> bool| {
+        mesh.gossip().grants(from, senders) && mesh.gossip().confinement(from).is_none_or(|it| condition(&it))
+    };
+    match message {
+        // Transfers and bootstrap.
+        Message::Ask(_)
+        | Message::Gift { .. }
+        | Message::Denied { .. }
+        | Message::Taken(_)
+        | Message::Closed(_)
+        | Message::Refused { .. }
+        | Message::Recall
+        | Message::Agree { .. } => row(Access::SameRange, &|_| true),
+        // Writing a peer's ownership record removes that peer.
+        Message::Seize { ward, .. } | Message::Record { ward, .. } => row(Access::SameRange, &|it| it.includes(*ward)),
+        // A witness's replies, which also go to a remover in another range.
+        Message::Recorded { ward, .. } | Message::Outvoted { ward, .. } => {
+            row(Access::Member, &|it| it.shares_range() || it.includes(*ward))
+        }
+        Message::Testimony { ward, testimony, .. } => row(Access::Member, &|it| {
+            it.shares_range()
+                || (testimony.deed.is_none() || it.includes(*ward)) && blocks_of(testimony).all(|block| it.owns(block))
+        }),
+    }
+}
+
+/// Who may call an RPC method.
+pub(crate) fn callers_of(method: &str) -> Option<Access> {
+    METHODS.iter().find(|(name, _)| *name == method).map(|(_, callers)| *callers)
+}
+
+/// All but the first send packets as a pod, or reveal rules, flows or tokens.
+const METHODS: [(&str, Access); 16] = [
+    ("netcheck", Access::Member),
+    ("token.redeem", Access::Trusted),
+    ("token.revoke", Access::Trusted),
+    ("connectivity", Access::Trusted),
+    ("flows.read", Access::Trusted),
+    ("flows.map", Access::Trusted),
+    ("trace.resolve", Access::Trusted),
+    ("trace.source", Access::Trusted),
+    ("trace.outside", Access::Trusted),
+    ("trace.announcement", Access::Trusted),
+    ("trace.watch", Access::Trusted),
+    ("trace.observe", Access::Trusted),
+    ("trace.loss", Access::Trusted),
+    ("trace.close", Access::Trusted),
+    ("trace.path", Access::Trusted),
+    ("trace.route", Access::Trusted),
+];
+
+const fn address_of(record: &NameRecord) -> Option<IpAddr> {
+    if let NameData::Address(address) = record.data { Some(address) } else { None }
+}
+
+fn blocks_of(promise: &Promise) -> impl Iterator<Item = IpNet> {
+    let owned = promise.deed.iter().flat_map(|record| &record.owned).map(|block| block.prefix);
+    let given = promise.deed.iter().flat_map(|record| &record.given).map(|transfer| transfer.prefix);
+    owned.chain(given).chain(promise.untold.iter().map(|(prefix, _)| *prefix)).map(IpNet::V4)
+}

@@ -1,0 +1,153 @@
+//! The gossip replica together with the standing of its writers. Peers' entries can be read only through their store's rule.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use meshwork_gossip::Gossip;
+use meshwork_state::KnownPeer;
+use meshwork_wire::PeerId;
+use meshwork_wire::cluster::Affiliations;
+use meshwork_wire::record::{PeerRecord, Store};
+
+use super::Trust;
+use crate::config::Config;
+
+/// Which peers may write a store, send a message or call a method. Each level is narrower than [`Self::Known`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Any identity in gossip, because the value authenticates itself or is needed to admit its writer.
+    Anyone,
+    /// Members, and former ones whose address blocks have yet to be reclaimed.
+    Known,
+    /// Any admitted member.
+    Member,
+    /// Holders of a mesh secret, and members that share this node's IPv4 range.
+    SameRange,
+    /// Holders of a mesh secret, and members of this node's cluster.
+    Trusted,
+    /// Holders of a mesh secret.
+    MeshSecret,
+}
+
+/// A store's row in the table of `access`.
+pub(crate) trait Guarded: Store {
+    const WRITERS: Access;
+
+    /// Whether a restricted cluster may write this entry.
+    fn is_within(writer: &Confinement<'_>, key: &Self::Key, value: &Self::Value) -> bool;
+}
+
+/// The addresses and peers about which the holder of a cluster secret may write.
+pub(crate) struct Confinement<'a> {
+    replica: &'a Replica,
+    /// Its ranges are within `--cluster-range`, or it would have been refused.
+    record: &'a PeerRecord,
+}
+
+impl Confinement<'_> {
+    pub(crate) fn shares_range(&self) -> bool {
+        self.record.ranges.v4 == self.replica.config.range4
+    }
+
+    /// Whether addresses are in the cluster's ranges.
+    pub(crate) fn owns(&self, addresses: impl Into<IpNet>) -> bool {
+        let addresses = addresses.into();
+        self.record.ranges.of_each_family().iter().any(|range| range.contains(&addresses))
+    }
+
+    /// Whether an address is the cluster's, or outside the mesh.
+    pub(crate) fn may_name(&self, address: std::net::IpAddr) -> bool {
+        self.owns(address) || !self.replica.config.overlay_ranges().iter().any(|range| range.contains(&address))
+    }
+
+    /// Whether a peer is in the cluster and has nothing but its secret.
+    pub(crate) fn includes(&self, peer: PeerId) -> bool {
+        let Replica { records, remembered, trust, .. } = self.replica;
+        let is_own = |cluster: &String| *cluster == self.record.cluster;
+        match records.get(&peer) {
+            Some(record) => is_own(&record.cluster) && !trust.has_mesh_secret(peer),
+            None => remembered.get(&peer).is_some_and(|known| is_own(&known.cluster)) && !trust.is_mesh_entitled(peer),
+        }
+    }
+}
+
+/// Dereferences to [`Gossip`] for everything but peers' entries.
+pub(crate) struct Replica {
+    pub(super) config: Arc<Config>,
+    pub(super) gossip: Gossip,
+    /// Cache of the decoded records of admitted peers and of this node.
+    pub(super) records: BTreeMap<PeerId, PeerRecord>,
+    /// Peers that are known only from disk, because gossip has had no record of them since startup.
+    pub(super) remembered: BTreeMap<PeerId, KnownPeer>,
+    pub(super) trust: Trust,
+}
+
+impl Replica {
+    pub(crate) fn get<S: Guarded>(&self, origin: PeerId, key: &S::Key) -> Option<S::Value> {
+        self.gossip.get::<S>(origin, key).filter(|value| self.permits::<S>(origin, key, value))
+    }
+
+    pub(crate) fn entries_of<S: Guarded>(&self, origin: PeerId) -> impl Iterator<Item = (S::Key, S::Value)> {
+        self.gossip.entries_of::<S>(origin).filter(move |(key, value)| self.permits::<S>(origin, key, value))
+    }
+
+    pub(crate) fn entries<S: Guarded>(&self) -> impl Iterator<Item = (PeerId, S::Key, S::Value)> {
+        self.gossip.entries::<S>().filter(|(origin, key, value)| self.permits::<S>(*origin, key, value))
+    }
+
+    pub(super) fn permits<S: Guarded>(&self, origin: PeerId, key: &S::Key, value: &S::Value) -> bool {
+        self.grants(origin, S::WRITERS) && self.confinement(origin).is_none_or(|it| S::is_within(&it, key, value))
+    }
+
+    pub(crate) fn grants(&self, peer: PeerId, access: Access) -> bool {
+        let is_known = || self.records.contains_key(&peer);
+        let is_member = || is_known() && !self.trust.excludes(peer);
+        match access {
+            _ if peer == self.gossip.peer_id() => true,
+            Access::Anyone => true,
+            Access::Known => is_known(),
+            Access::Member => is_member(),
+            Access::SameRange => is_member() && self.confinement(peer).is_none_or(|it| it.shares_range()),
+            Access::Trusted => {
+                is_member() && (self.trust.has_mesh_secret(peer) || self.cluster_of(peer) == self.config.cluster)
+            }
+            Access::MeshSecret => is_member() && self.trust.has_mesh_secret(peer),
+        }
+    }
+
+    /// `None` unless the peer is admitted by a cluster secret alone.
+    pub(crate) fn confinement(&self, peer: PeerId) -> Option<Confinement<'_>> {
+        if self.trust.cluster_keys(peer).is_empty() {
+            return None;
+        }
+        Some(Confinement { replica: self, record: self.records.get(&peer)? })
+    }
+
+    /// Whether the operator has revoked a peer or its cluster.
+    pub(super) fn is_revoked(&self, peer: PeerId) -> bool {
+        let is_in_revoked_cluster = || self.records.get(&peer).is_some_and(|it| self.trust.is_revoked(&it.cluster));
+        self.trust.is_revoked_identity(peer) || self.trust.excludes(peer) && is_in_revoked_cluster()
+    }
+
+    pub(super) fn cluster_of(&self, node: PeerId) -> &str {
+        let has_own_uid = || self.cluster_uid_of(node).is_some_and(|uid| uid == self.config.cluster_uid);
+        if node == self.gossip.peer_id() || self.trust.cluster_keys(node).is_empty() && has_own_uid() {
+            return &self.config.cluster;
+        }
+        self.records.get(&node).map_or("", |record| &record.cluster)
+    }
+
+    pub(super) fn cluster_uid_of(&self, peer: PeerId) -> Option<String> {
+        Some(self.gossip.get::<Affiliations>(peer, &())?.uid).filter(|uid| !uid.is_empty())
+    }
+}
+
+impl Deref for Replica {
+    type Target = Gossip;
+
+    fn deref(&self) -> &Gossip {
+        &self.gossip
+    }
+}
