@@ -24,6 +24,7 @@ pub mod policy;
 pub mod rotation;
 pub mod service;
 pub mod service_proxy;
+pub mod sidecar;
 #[cfg(feature = "listen")]
 pub mod socket;
 pub mod trace;

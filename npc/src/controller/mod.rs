@@ -40,6 +40,7 @@ use std::time::{Duration, Instant, SystemTime};
 use meshwork_api::client::Client;
 use meshwork_api::policy::controller_socket;
 use meshwork_api::policy::{InstalledRules, LabelExchange, PodsWait, PolicyWait};
+use meshwork_api::sidecar::Sidecar;
 use meshwork_kubernetes::{DiskCache, Health, Monitor, Server};
 use meshwork_npc::directory::{Diagnostic, Snapshot};
 use meshwork_npc::manifest::Object;
@@ -155,11 +156,14 @@ pub(crate) fn main(flags: Flags) -> Result<(), ControllerError> {
     meshwork_logging::start(&flags.log, flags.log_format).map_err(|error| ControllerError::Log(error.to_string()))?;
     let client = Client::new(&flags.socket).with_timeout(DAEMON_TIMEOUT);
     if flags.purge {
-        if UnixStream::connect(controller_socket(&flags.socket)).is_ok() {
+        let confined = Sidecar::Policy.socket(&flags.socket);
+        if [&flags.socket, &confined].iter().any(|socket| UnixStream::connect(controller_socket(socket)).is_ok()) {
             return Err(ControllerError::AlreadyRunning);
         }
         // There is none unless policies came from files.
-        let _ = std::fs::remove_dir_all(files::cache(&flags.socket));
+        for socket in [&flags.socket, &confined] {
+            let _ = std::fs::remove_dir_all(files::cache(socket));
+        }
         DiskCache::purge(&cluster::cache(&flags.state_dir));
         return purge(&client);
     }

@@ -26,6 +26,7 @@ mod rotation;
 mod routes;
 mod service_proxy_metrics;
 mod services;
+mod sidecars;
 mod slots;
 mod streams;
 mod subnet_routes;
@@ -41,6 +42,7 @@ pub(crate) use context::Context;
 pub use metrics::{bind as bind_metrics, serve as serve_metrics};
 pub use routes::serve;
 pub(crate) use routes::serve_with;
+pub(crate) use sidecars::SidecarSocket;
 
 pub use streams::Slots as StreamSlots;
 

@@ -55,7 +55,8 @@ pub(crate) async fn serve_with(
     axum::serve(listener, router(context)).with_graceful_shutdown(closed(listener_state)).await
 }
 
-fn router(context: Context) -> Router {
+/// Sidecars get only the routes that [`meshwork_api::sidecar::Sidecar::routes`] lists.
+pub(super) fn router(context: Context) -> Router {
     Router::new()
         .route("/v1/status", get(status))
         .route("/v1/health", get(health))

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use meshwork_api::policy::controller_socket;
+use meshwork_api::sidecar::{self, Sidecar};
 use meshwork_api::vpc::VpcRoutes;
 use meshwork_kubernetes::{DiskCache, Health};
 use meshwork_sys::sysctl;
@@ -51,6 +52,14 @@ pub(super) fn remove_runtime_files(socket: &Path) {
         // mesh-npc's copies of manifests, which exist only if it read policies from files.
         let _ = fs::remove_dir_all(socket.with_file_name(".mesh-npc-manifests"));
     }
+    for sidecar in Sidecar::ALL {
+        let restricted = sidecar.socket(socket);
+        // A running controller would keep the deleted directory mounted, and never see a socket again.
+        if UnixStream::connect(controller_socket(&restricted)).is_err() {
+            let _ = fs::remove_dir_all(restricted.with_file_name(""));
+        }
+    }
+    let _ = fs::remove_dir(sidecar::directory(socket));
     if let Some(directory) = socket.parent().filter(|directory| directory.ends_with("meshwork")) {
         // Fails, as intended, if it holds other files or is a mount point.
         let _ = fs::remove_dir(directory);

@@ -241,7 +241,7 @@ async fn run(
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let mut context = Context::new(services, Some(credentials));
     context.service_proxy = service_proxy;
-    let servers = Servers::start(ports.api, ports.metrics, context, listener_state);
+    let servers = Servers::start((ports.api, &config.socket), ports.metrics, context, listener_state);
     let (mtu, workers) = (parts.mtu, parts.tunnel.workers());
     tracing::info!(version = env!("CARGO_PKG_VERSION"), listen = %parts.listen, mtu, workers, "meshd started");
     notify_service_manager();

@@ -1,16 +1,17 @@
 //! Runs the API and metrics servers.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use meshwork_api::sidecar::Sidecar;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::api::{self, Context, ListenerState};
+use crate::api::{self, Context, ListenerState, SidecarSocket};
 
 /// The grace period for requests at shutdown. An idle client must not keep the daemon alive.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ impl Drop for SocketPath {
 /// The running servers.
 pub(super) struct Servers {
     listener_state: Arc<watch::Sender<ListenerState>>,
-    tasks: [JoinHandle<()>; 2],
+    tasks: Vec<JoinHandle<()>>,
 }
 
 fn supervise(name: &'static str, server: impl Future<Output = std::io::Result<()>> + Send + 'static) -> JoinHandle<()> {
@@ -47,14 +48,25 @@ fn supervise(name: &'static str, server: impl Future<Output = std::io::Result<()
 
 impl Servers {
     pub(super) fn start(
-        api: UnixListener,
+        (api, socket): (UnixListener, &Path),
         metrics: TcpListener,
         context: Context,
         listener_state: Arc<watch::Sender<ListenerState>>,
     ) -> Self {
         let metrics = api::serve_metrics(metrics, context.services.node.clone(), listener_state.subscribe());
-        let api = api::serve_with(api, context, listener_state.subscribe());
-        Self { listener_state, tasks: [supervise("metrics server", metrics), supervise("API server", api)] }
+        let api = api::serve_with(api, context.clone(), listener_state.subscribe());
+        let mut tasks = vec![supervise("metrics server", metrics), supervise("API server", api)];
+        for sidecar in Sidecar::ALL {
+            match SidecarSocket::bind(*sidecar, socket) {
+                Ok(bound) => tasks
+                    .push(supervise("sidecar API server", bound.serve(context.clone(), listener_state.subscribe()))),
+                // A sidecar must not be able to stop the daemon by spoiling its directory.
+                Err(error) => {
+                    tracing::error!(%error, path = %sidecar.socket(socket).display(), "failed to create a sidecar's socket; delete what is at that path and restart meshd")
+                }
+            }
+        }
+        Self { listener_state, tasks }
     }
 
     /// Shuts down gracefully.

@@ -16,6 +16,7 @@ mod flush;
 mod health;
 mod manifests;
 mod nodes;
+mod restricted_socket;
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;

@@ -2,6 +2,7 @@
 
 mod cloud;
 mod proxy;
+mod restricted_socket;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

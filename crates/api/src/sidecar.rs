@@ -1,0 +1,57 @@
+//! The restricted sockets of `meshd`, and the routes that each serves.
+//!
+//! Each sidecar has a directory of its own, which is mounted in place of the daemon's runtime directory. The sidecar
+//! therefore needs no setting: its socket has the name of the full one, and it keeps its files beside it.
+
+use std::path::{Path, PathBuf};
+
+/// A process that needs only part of the API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Sidecar {
+    /// `mesh-npc`.
+    Policy,
+    /// `mesh-aws`.
+    Aws,
+}
+
+impl Sidecar {
+    /// Every sidecar.
+    pub const ALL: &[Self] = &[Self::Policy, Self::Aws];
+
+    /// The methods and paths that its socket serves. All others are refused.
+    #[must_use]
+    pub const fn routes(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Policy => &[
+                ("GET", "/v1/pods"),
+                ("GET", "/v1/pods/mesh"),
+                ("POST", "/v1/policy/links"),
+                ("GET", "/v1/paths"),
+                ("GET", "/v1/status"),
+            ],
+            Self::Aws => &[("GET", "/v1/ipam"), ("GET", "/v1/peers"), ("GET", "/v1/status")],
+        }
+    }
+
+    /// The name of its directory.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Policy => "policy",
+            Self::Aws => "aws",
+        }
+    }
+
+    /// Its socket, for the daemon with this full socket.
+    #[must_use]
+    pub fn socket(self, daemon_socket: &Path) -> PathBuf {
+        directory(daemon_socket).join(self.name()).join("meshd.sock")
+    }
+}
+
+/// The parent of all sidecars' directories.
+#[must_use]
+pub fn directory(daemon_socket: &Path) -> PathBuf {
+    daemon_socket.with_file_name("sidecars")
+}
