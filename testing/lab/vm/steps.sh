@@ -1,11 +1,11 @@
 # shellcheck shell=bash disable=SC2016,SC2154 # The guest expands quoted scripts, and `run` sets the addresses.
-# The steps of `make test-vm`, sourced by `run`. A selection must begin with `install join docker`; `nftables` and `reboot` need `policy`,
-# and `reboot` needs `docker_network`.
+# The steps of `make test-vm`, sourced by `run`. A selection must begin with `install join docker`; `sandbox`, `nftables` and `reboot`
+# need `policy`, and `reboot` needs `docker_network`.
 # `nftables` also flushes Docker's rules, so `purge` then needs `reboot`.
 
 # shellcheck disable=SC2034
 STEPS=(install forwarding_control join docker docker_network forwarding allow_source resolved reload networkd network_manager
-    policy nftables firewalld ufw reboot host_firewall_off purge)
+    policy sandbox resolv_conf nftables firewalld ufw reboot host_firewall_off purge)
 
 # Not run by default: evaluates commands from standard input, such as `guest 'meshctl status'`.
 step_debug() {
@@ -111,6 +111,8 @@ step_docker_network() {
     check "the container returns with Docker" eventually prints web fetch $STORE
     check "the attached container is attached again" eventually prints web fetch "$web4"
     web_pid=$(guest 'docker inspect -f "{{.State.Pid}}" web')
+    # A reattached container keeps only its IPv4 address.
+    web6=$(guest "nsenter --net --target $web_pid ip -6 -o address show scope global" | sed -n 's|.*inet6 \([^/]*\)/.*|\1|p')
 }
 
 step_forwarding() {
@@ -134,6 +136,14 @@ step_resolved() {
     guest 'systemctl restart systemd-resolved'
     check "reverse lookup after a restart, IPv6" eventually prints remote.mesh.local guest "getent hosts $remote6"
     check "other queries are not sent to meshd" prints ': no' guest 'resolvectl default-route meshwork0'
+}
+
+# Without systemd-resolved, meshd edits the file itself.
+step_resolv_conf() {
+    guest "mv /etc/resolv.conf resolv.link; echo nameserver $LAN >/etc/resolv.conf; systemctl reload meshwork"
+    check "meshd becomes the first name server" eventually prints 127.0.67.53 guest 'grep -m 1 ^nameserver /etc/resolv.conf'
+    check "the host resolves a pod" eventually prints "$remote4" guest 'getent -s dns ahostsv4 remote.mesh.local'
+    guest 'mv resolv.link /etc/resolv.conf; systemctl reload meshwork'
 }
 
 step_reload() {
