@@ -36,17 +36,29 @@ spec:
       - name: policies
         image: ghcr.io/meshwork/meshwork:0.1.0
         command: [/bin/mesh-npc, --purge, --socket=/host/run/meshwork/meshd.sock]
-        securityContext: { capabilities: { drop: [ALL], add: [NET_ADMIN] } }
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
+          capabilities: { drop: [ALL], add: [NET_ADMIN] }
         volumeMounts: [{ name: run, mountPath: /host/run }]
       - name: links
         image: ghcr.io/meshwork/meshwork:0.1.0
         command: [/bin/meshd, --purge]
-        securityContext: { capabilities: { drop: [ALL], add: [NET_ADMIN, NET_RAW] } }
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
+          capabilities: { drop: [ALL], add: [NET_ADMIN, NET_RAW] }
         volumeMounts: [{ name: tun, mountPath: /dev/net/tun }, { name: xtables-lock, mountPath: /run/xtables.lock }]
       - name: files
         image: ghcr.io/meshwork/meshwork:0.1.0
         command: [/bin/mesh-cluster, uninstall, --state-dir=/host/lib/meshwork, --run-dir=/host/run/meshwork]
-        securityContext: { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
+          capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
         volumeMounts: &files
         - { name: plugins, mountPath: /opt/cni/bin }
         - { name: networks, mountPath: /etc/cni/net.d }
@@ -56,7 +68,11 @@ spec:
       - name: done
         image: ghcr.io/meshwork/meshwork:0.1.0
         command: [/bin/mesh-cluster, uninstall, --state-dir=/host/lib/meshwork, --run-dir=/host/run/meshwork, --stay]
-        securityContext: { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
+          capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
         volumeMounts: *files
       volumes:
       - { name: plugins, hostPath: { path: /opt/cni/bin } }

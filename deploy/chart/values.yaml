@@ -111,6 +111,13 @@ aws:
 # Run meshd privileged, for runtimes that deny access to a mounted TUN device: runc 1.2.0 to 1.2.3, crun before 1.20.
 privileged: false
 
+# Give the policy and aws containers sockets with only their routes. Set it to false for an image that lacks those sockets;
+# the containers can then read the mesh secret.
+restrictedSockets: true
+
+# Limit what nodes may write to the API server, on Kubernetes 1.30 and later.
+admissionPolicy: true
+
 policy:
   # Enforce network policies.
   enabled: true

@@ -19,6 +19,16 @@ nodeSelector: { kubernetes.io/os: linux }
 securityContext: { seLinuxOptions: { type: spc_t, level: s0 } }
 {{- end -}}
 
+{{- /* The part of securityContext that all unprivileged containers share, as entries of a flow mapping. */ -}}
+{{- define "confined" -}}
+allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, seccompProfile: { type: RuntimeDefault }
+{{- end -}}
+
+{{- /* The host directory that a sidecar gets as /run/meshwork. Takes the root context and the sidecar's name. */ -}}
+{{- define "sidecar-directory" -}}
+/run/meshwork{{ if ne (toString (first .).Values.restrictedSockets) "false" }}/sidecars/{{ last . }}{{ end }}
+{{- end -}}
+
 {{- define "daemon-port" -}}{{ .Values.metrics.daemonPort | default 6782 }}{{- end -}}
 {{- define "policy-port" -}}{{ .Values.metrics.policyPort | default 6781 }}{{- end -}}
 

@@ -42,7 +42,7 @@ spec:
         - { name: MESHD_TCP_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
         {{- end }}
         # On some distributions, root does not own the CNI plugin directory.
-        securityContext: &files { capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
+        securityContext: &files { {{ include "confined" . }}, capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }
         volumeMounts:
         - { name: state, mountPath: /var/lib/meshwork }
         - { name: run, mountPath: /run/meshwork }
@@ -58,8 +58,8 @@ spec:
         env:
         - { name: MESH_NPC_LOG_FORMAT, value: {{ quote . }} }
         {{- end }}
-        securityContext: { capabilities: { drop: [ALL], add: [NET_ADMIN] } }
-        volumeMounts: [{ name: state, mountPath: /var/lib/meshwork }]
+        securityContext: { {{ include "confined" . }}, capabilities: { drop: [ALL], add: [NET_ADMIN] } }
+        volumeMounts: [{ name: policy-cache, mountPath: /var/lib/meshwork/policy-cache }]
       {{- end }}
       containers:
       - name: meshd
@@ -129,8 +129,13 @@ spec:
         {{- end }}
         securityContext:
           {{- if .Values.privileged }}
+          # Kubernetes rejects this beside allowPrivilegeEscalation: false, and runtimes then apply no seccomp profile.
           privileged: true
+          {{- else }}
+          allowPrivilegeEscalation: false
           {{- end }}
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
           capabilities:
             drop: [ALL]
             add:
@@ -220,15 +225,22 @@ spec:
         {{- range $name, $value := .Values.aws.settings }}
         - { name: {{ quote $name }}, value: {{ quote $value }} }
         {{- end }}
-        securityContext: { capabilities: { drop: [ALL] } }
+        securityContext: { {{ include "confined" . }}, capabilities: { drop: [ALL] } }
         resources: {{- toYaml (.Values.resources.aws | default dict) | nindent 10 }}
         volumeMounts:
-        - { name: run, mountPath: /run/meshwork }
+        - { name: aws-run, mountPath: /run/meshwork }
         - { name: aws, mountPath: /var/lib/meshwork/aws }
+        # Keeps out the pod's token, with which it could read the mesh secret from the API server.
+        - { name: no-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       {{- end }}
       volumes:
       {{- if (.Values.aws).routeTables }}
       - { name: aws, hostPath: { path: /var/lib/meshwork/aws, type: DirectoryOrCreate } }
+      - { name: aws-run, hostPath: { path: {{ include "sidecar-directory" (list . "aws") }}, type: DirectoryOrCreate } }
+      - { name: no-token, emptyDir: {} }
+      {{- end }}
+      {{- if not .Values.policy.enabled }}
+      - { name: policy-cache, hostPath: { path: /var/lib/meshwork/policy-cache, type: DirectoryOrCreate } }
       {{- end }}
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }

@@ -36,6 +36,9 @@ spec:
         - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }
         {{- end }}
         securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: { type: RuntimeDefault }
           capabilities:
             drop: [ALL]
             add: [NET_ADMIN] # nftables and conntrack
@@ -53,5 +56,6 @@ spec:
       volumes:
       # The last known policies. The parent directory is not mounted, because it has the mesh secret.
       - { name: cache, hostPath: { path: /var/lib/meshwork/policy-cache, type: DirectoryOrCreate } }
-      - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
+      # Has a socket with only the controller's routes. The full socket would export that secret.
+      - { name: run, hostPath: { path: {{ include "sidecar-directory" (list . "policy") }}, type: DirectoryOrCreate } }
 {{- end }}

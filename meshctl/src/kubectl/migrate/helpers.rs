@@ -52,7 +52,12 @@ impl Helpers<'_> {
                     "imagePullPolicy": daemon["imagePullPolicy"],
                     "command": command,
                     "terminationMessagePolicy": "FallbackToLogsOnError",
-                    "securityContext": { "capabilities": { "drop": ["ALL"] } },
+                    "securityContext": {
+                        "allowPrivilegeEscalation": false,
+                        "readOnlyRootFilesystem": true,
+                        "seccompProfile": { "type": "RuntimeDefault" },
+                        "capabilities": { "drop": ["ALL"] },
+                    },
                 }],
             },
         })

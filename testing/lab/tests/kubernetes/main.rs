@@ -29,6 +29,7 @@ mod bgp_services;
 mod credentials;
 mod exported_services;
 mod installed;
+mod least_privilege;
 mod pod_network;
 mod policy_input;
 mod policy_sync;

@@ -28,7 +28,12 @@ pub(crate) const REASSIGNMENT_TARGET: Duration = Duration::from_secs(10);
 fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
     let lab = Lab::build("endures").unwrap().hosts(3).without_daemons().unwrap();
     let mut cluster = Cluster::start_on(&lab, 1..=3, Networks::IPV4);
-    cluster.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
+    if std::env::var_os(images::EARLIER).is_some() {
+        let chart = "helm template meshwork deploy/chart -n kube-system --kube-version 1.34";
+        cluster.shell(&[format!("{chart} --set restrictedSockets=false | kubectl apply -f -")]);
+    } else {
+        cluster.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
+    }
     cluster.wait_for_nodes();
     cluster.apply(&web());
     cluster.apply(&service());

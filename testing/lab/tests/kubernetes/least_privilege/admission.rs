@@ -1,0 +1,217 @@
+//! The admission policy on a real API server, with a token that is bound to a pod as the kubelet's are.
+
+use std::fs;
+
+use meshwork_lab::{Binaries, Host, Lab};
+use serde_json::{Value, json};
+
+use super::DEPLOY;
+use crate::pod_network::install;
+use crate::policy_input::kubectl;
+use crate::server::{ApiServer, WITHOUT_ACCOUNTS};
+use crate::support::wait_until;
+use crate::tools;
+
+const POLICY_KINDS: &str = "validatingadmissionpolicies,validatingadmissionpolicybindings";
+const SECRET: &str = "secret/meshwork";
+
+struct Cluster<'a> {
+    host: &'a Host,
+    api: ApiServer,
+}
+
+impl Cluster<'_> {
+    /// Runs kubectl as the administrator, unless the words have a token.
+    fn try_run(&self, words: &[&str]) -> Result<String, String> {
+        let output = kubectl(self.host, &self.api, &[&["--namespace=kube-system"], words].concat());
+        let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    #[track_caller]
+    fn run(&self, words: &[&str]) -> String {
+        self.try_run(words).unwrap()
+    }
+
+    fn helm(&self, words: &[&str]) {
+        let (helm, config) = (tools::bin("kubernetes").join("helm"), self.api.kubeconfig());
+        let start = [helm.to_str().unwrap(), "--namespace=kube-system", "--kubeconfig", config.to_str().unwrap()];
+        self.host.exec(start.iter().chain(words)).unwrap();
+    }
+
+    fn count(&self, kinds: &str) -> usize {
+        self.run(&["get", kinds, "--output=name"]).lines().count()
+    }
+
+    /// Whether the policy would admit this patch by a node. Any other failure is a mistake in the test.
+    #[track_caller]
+    fn admits(&self, token: &str, object: &str, patch: &Value) -> bool {
+        let (token, patch) = (format!("--token={token}"), patch.to_string());
+        let mut words = vec!["patch", object, "--dry-run=server", &token, "--patch", &patch];
+        words.extend(object.starts_with("node/").then_some("--subresource=status"));
+        let refusal = self.try_run(&words).err();
+        assert!(refusal.as_ref().is_none_or(|text| text.contains("a Meshwork node may")), "{patch}: {refusal:?}");
+        refusal.is_none()
+    }
+
+    fn patch_secret(&self, patch: &Value) {
+        self.run(&["patch", SECRET, "--patch", &patch.to_string()]);
+    }
+}
+
+fn condition(kind: &str) -> Value {
+    json!({ "status": { "conditions": [{ "type": kind, "status": "False", "reason": "Test" }] } })
+}
+
+fn key(name: &str, value: &str) -> Value {
+    json!({ "stringData": { name: value } })
+}
+
+/// Patches that the roles allow and that the product never makes.
+fn forbidden() -> Vec<(&'static str, Value)> {
+    let (label, hex) = (json!({ "metadata": { "labels": { "planted": "yes" } } }), "b6".repeat(32));
+    let owner = json!([{ "apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "1" }]);
+    vec![
+        ("node/h2", condition("NetworkUnavailable")),
+        ("node/h1", condition("Ready")),
+        ("node/h1", label.clone()),
+        ("node/h1", json!({ "metadata": { "annotations": { "planted": "yes" } } })),
+        ("node/h1", json!({ "status": { "addresses": [{ "type": "InternalIP", "address": "192.0.2.9" }] } })),
+        ("node/h1", json!({ "status": { "capacity": null, "allocatable": null } })),
+        (SECRET, key("join-settings", "{}")),
+        (SECRET, key("join-claim", "[]")),
+        (SECRET, key("join", "meshwork+token+planted")),
+        (SECRET, key("accepted", &hex)),
+        (SECRET, key("cluster-secrets", &json!([{ "cluster": "planted", "secret": hex }]).to_string())),
+        (SECRET, key("other", "")),
+        (SECRET, json!({ "data": { "secret": null } })),
+        (SECRET, json!({ "immutable": true })),
+        (SECRET, json!({ "metadata": { "ownerReferences": owner } })),
+        ("configmap/meshwork-ring", json!({ "data": { "other": "" } })),
+        ("configmap/meshwork-ring", json!({ "data": { "network": null } })),
+        ("configmap/meshwork-addresses", label),
+        ("configmap/meshwork-addresses", json!({ "binaryData": { "other": "AA==" } })),
+    ]
+}
+
+#[test]
+fn a_node_writes_only_its_own_condition_and_the_keys_that_it_maintains() {
+    let lab = Lab::build("admission").unwrap().hosts(1).up().unwrap();
+    let cluster = Cluster { host: lab.host(1), api: install(lab.host(1)) };
+    let token = token_of_a_pod_on_h1(&cluster);
+    // kubectl reads what it patches, and a patch is shorter than the update that the roles allow. Admission sees no difference.
+    cluster.run(&[
+        "create",
+        "clusterrole",
+        "kubectl",
+        "--verb=get,patch",
+        "--resource=nodes/status,secrets,configmaps",
+    ]);
+    cluster.run(&[
+        "create",
+        "clusterrolebinding",
+        "kubectl",
+        "--clusterrole=kubectl",
+        "--serviceaccount=kube-system:meshwork",
+    ]);
+    wait_until("the role", || cluster.try_run(&["get", "node/h1", "--subresource=status", "--token", &token]).is_ok());
+    wait_until("the policy to apply", || !cluster.admits(&token, "node/h2", &condition("NetworkUnavailable")));
+    the_products_writes_pass(&cluster, &token);
+    for (object, patch) in forbidden() {
+        assert!(!cluster.admits(&token, object, &patch), "{object}: {patch}");
+    }
+    assert!(cluster.admits(&token, "node/h1", &condition("NetworkUnavailable")));
+    assert!(cluster.admits(&token, "configmap/meshwork-addresses", &json!({ "data": { "shop.db-0": "" } })));
+    let manifest = format!("{DEPLOY}/meshwork.yaml");
+
+    cluster.run(&["delete", "validatingadmissionpolicybinding/meshwork"]);
+    for (object, patch) in forbidden() {
+        wait_until("the roles alone to allow the patch", || cluster.admits(&token, object, &patch));
+    }
+    cluster.run(&["apply", "--validate=false", "-f", &manifest]);
+    wait_until("the policy to apply again", || !cluster.admits(&token, SECRET, &key("other", "")));
+    the_settings_are_written_once_for_a_token(&cluster, &token);
+
+    cluster.run(&["delete", "-f", &manifest]);
+    assert_eq!(cluster.count(POLICY_KINDS), 0);
+    cluster.helm(&["install", "meshwork", &format!("{DEPLOY}/chart")]);
+    assert_eq!(cluster.count(POLICY_KINDS), 2);
+    cluster.helm(&["uninstall", "meshwork"]);
+    assert_eq!(cluster.count(POLICY_KINDS), 0);
+}
+
+fn token_of_a_pod_on_h1(cluster: &Cluster<'_>) -> String {
+    for name in ["h1", "h2"] {
+        let status = json!({ "capacity": { "pods": "110" }, "conditions": [{ "type": "Ready", "status": "True" }] });
+        let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name }, "status": status });
+        cluster.api.apply(&node).unwrap();
+    }
+    let spec =
+        json!({ "nodeName": "h1", "serviceAccountName": "meshwork", "containers": [{ "name": "a", "image": "none" }] });
+    let metadata = json!({ "name": "own", "namespace": "kube-system" });
+    cluster.api.apply(&json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec })).unwrap();
+    cluster
+        .run(&["create", "token", "meshwork", "--bound-object-kind=Pod", "--bound-object-name=own"])
+        .trim()
+        .to_owned()
+}
+
+/// The tests of tokens, rotation and kept addresses also run under the policy.
+fn the_products_writes_pass(cluster: &Cluster<'_>, token: &str) {
+    let (host, file) = (cluster.host, cluster.host.directory().join("node.config"));
+    let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    config["users"][0]["user"]["token"] = token.into();
+    fs::write(&file, config.to_string()).unwrap();
+    let line = |words: &str| {
+        let script = format!(r#"cd "$1" && exec "$0" --kubeconfig="$1/node.config" {words} --node=h1"#);
+        ["bash".into(), "-c".into(), script.into(), Binaries::find().unwrap().mesh_cluster, host.directory()]
+    };
+    host.exec(line("prepare --plugin=/dev/null --plugins=own --settings=own/node.toml --state-dir=own")).unwrap();
+    host.exec(line(r#"elect --state-dir=own <<<'{"ring":"01","range":"10.208.0.0/12","seed":"02"}'"#)).unwrap();
+    let follow = line(r#"follow --socket="$1/meshd.sock" --plugins=own --networks=own"#);
+    let _sidecar = host.namespace().spawn(follow, &host.directory().join("sidecar.log")).unwrap();
+    wait_until("the sidecar's condition", || cluster.run(&["get", "node/h1", "--output=json"]).contains("MeshworkIs"));
+}
+
+fn the_settings_are_written_once_for_a_token(cluster: &Cluster<'_>, token: &str) {
+    let admits = |patch: Value| cluster.admits(token, SECRET, &patch);
+    cluster.patch_secret(&key("join", &format!("meshwork+{}+192.0.2.1", "a5".repeat(32))));
+    assert!(!admits(key("join-settings", "{}")), "an invitation has no settings");
+    for prefix in ["", " ", "\r\n", "\u{feff}"] {
+        cluster.patch_secret(&key("join", &format!("{prefix}meshwork+token+abc")));
+        assert!(admits(key("join-settings", "{}")), "{prefix:?}");
+    }
+    cluster
+        .patch_secret(&json!({ "stringData": { "join-settings": "{}", "cluster-secrets": "[]", "accepted": "a5" } }));
+    assert!(!admits(key("join-settings", "invalid")) && !admits(json!({ "data": { "join-settings": null } })));
+    assert!(!admits(key("cluster-secrets", "[{}]")));
+    assert!(admits(key("join", "")) && admits(key("accepted", "")));
+}
+
+#[test]
+fn a_cluster_without_admission_policies_can_install() {
+    let lab = Lab::build("noadmission").unwrap().hosts(1).without_daemons().unwrap();
+    let host = lab.host(1);
+    let group = "admissionregistration.k8s.io/v1";
+    let flags = [
+        format!("{WITHOUT_ACCOUNTS},ValidatingAdmissionPolicy"),
+        format!(
+            "--runtime-config={group}/validatingadmissionpolicies=false,{group}/validatingadmissionpolicybindings=false"
+        ),
+    ];
+    let address = host.underlay()[0].to_string();
+    let cluster = Cluster { host, api: ApiServer::start_at(host.namespace(), &host.directory(), &address, &flags, "") };
+    assert!(cluster.try_run(&["get", POLICY_KINDS]).is_err());
+
+    // kubectl reports the two unknown kinds, but applies everything else.
+    let (whole, shortened) = (format!("{DEPLOY}/meshwork.yaml"), host.directory().join("shortened.yaml"));
+    let errors = cluster.try_run(&["apply", "--validate=false", "-f", &whole]).unwrap_err();
+    assert_eq!((errors.matches("no matches for kind").count(), cluster.count("daemonsets")), (2, 2), "{errors}");
+    fs::write(&shortened, host.exec(["sed", "/needs Kubernetes 1.30/,$d", &whole]).unwrap()).unwrap();
+    cluster.run(&["apply", "--validate=false", "-f", shortened.to_str().unwrap()]);
+    cluster.run(&["delete", "-f", shortened.to_str().unwrap()]);
+    assert_eq!(cluster.count("daemonsets"), 0);
+
+    cluster.helm(&["install", "meshwork", &format!("{DEPLOY}/chart")]);
+    assert_eq!(cluster.count("daemonsets"), 2);
+}
