@@ -10,6 +10,7 @@ pub(crate) mod donor;
 pub(crate) mod drain;
 pub(crate) mod recipient;
 pub(crate) mod request;
+mod shed;
 mod split;
 pub(crate) mod spread;
 

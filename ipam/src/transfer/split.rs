@@ -56,6 +56,13 @@ pub(super) fn drainable_blocks(view: &View<'_>) -> Vec<FreeBlock> {
     blocks
 }
 
+/// The blocks that can move without a split, including pools.
+pub(super) fn whole_free_blocks(view: &View<'_>) -> Vec<FreeBlock> {
+    let mut blocks = free_blocks_of_any_size(view, Scope::ALL, Usage::Reclaimed);
+    blocks.retain(|block| block.parent == block.prefix);
+    blocks
+}
+
 /// The highest free block outside pools that has 2 to the power `log2` addresses, or the largest one if all are smaller.
 /// Reclaimed addresses are included, because a remover may hold little else.
 pub(super) fn surplus_block(view: &View<'_>, log2: u8) -> Option<FreeBlock> {

@@ -14,6 +14,7 @@ use crate::recovery::FIRST_INCARNATION;
 use crate::ring::prefix::size;
 use crate::snapshot::BlockState;
 use crate::transfer::donor::{Donor, donate, may_donate};
+use crate::transfer::shed::{has_excess_blocks, next_excess_block};
 use crate::transfer::split::surplus_block;
 use crate::view::View;
 
@@ -46,7 +47,7 @@ pub(crate) struct Spread {
 impl Spread {
     /// Notes that ownership or membership has changed.
     pub(crate) fn schedule(&mut self, view: &View<'_>) {
-        if !view.is_strict() {
+        if !view.is_strict() || has_excess_blocks(view) {
             self.review_at.get_or_insert(view.now + REVIEW_DELAY);
         }
     }
@@ -69,9 +70,12 @@ impl Spread {
         if view.draining || !may_donate(view) || open.any(|transfer| view.peers.is_alive(transfer.part.owner)) {
             return;
         }
-        let Some((recipient, addresses)) = next_share(view, donor, older) else { return };
-        let block = addresses.checked_ilog2().and_then(|log2| surplus_block(view, log2 as u8));
-        if let Some(block) = block.filter(|block| (MIN_BLOCK..=addresses).contains(&size(block.prefix))) {
+        let share = || {
+            let (recipient, addresses) = next_share(view, donor, older).filter(|_| !view.is_strict())?;
+            let block = surplus_block(view, addresses.checked_ilog2()? as u8)?;
+            (MIN_BLOCK..=addresses).contains(&size(block.prefix)).then_some((recipient, block))
+        };
+        if let Some((recipient, block)) = next_excess_block(view, donor).or_else(share) {
             let round = view.peers.known_round(view.snapshot, recipient);
             donate(view, (recipient, round), Version::default(), block, out);
         }
