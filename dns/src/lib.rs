@@ -23,6 +23,7 @@ mod resolv_conf;
 mod responder;
 mod server;
 mod takeover;
+mod tenants;
 mod upstream;
 pub mod zones;
 

@@ -28,6 +28,7 @@ use crate::concurrency_limit::ConcurrencyLimit;
 use crate::handler::Handler;
 use crate::metrics::Metrics;
 use crate::question::{Fault, Key, Question, refuse};
+use crate::tenants::Tenants;
 use crate::zones::ZoneName;
 
 /// Time to wait for an upstream server before serving a stale answer (RFC 8767, 5).
@@ -44,6 +45,7 @@ const MAX_TCP_MESSAGE: usize = u16::MAX as usize;
 pub(crate) struct Responder {
     pub(crate) handler: Handler,
     pub(crate) access: Access,
+    pub(crate) tenants: Arc<Tenants>,
     pub(crate) metrics: Metrics,
     cache: Mutex<Cache>,
     rotation: AtomicU64,
@@ -98,8 +100,9 @@ const fn fibonacci_hash(number: u64) -> usize {
 impl Responder {
     pub(crate) fn new(handler: Handler) -> Self {
         let (access, metrics, cache) = (Access::default(), Metrics::default(), Mutex::default());
-        let waiting = ConcurrencyLimit::new(MAX_PENDING, MAX_PENDING_PER_CLIENT);
-        Self { handler, access, metrics, cache, rotation: AtomicU64::new(0), waiting }
+        let tenants = Arc::<Tenants>::default();
+        let waiting = ConcurrencyLimit::new(MAX_PENDING, MAX_PENDING_PER_CLIENT, Arc::clone(&tenants));
+        Self { handler, access, tenants, metrics, cache, rotation: AtomicU64::new(0), waiting }
     }
 
     /// Appends the response to `out`, or returns a future for it.

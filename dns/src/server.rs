@@ -11,6 +11,7 @@ use std::time::Instant;
 use hickory_server::proto::op::{Message, Query, ResponseCode};
 use hickory_server::proto::rr::{Record, RecordType};
 use ipnet::IpNet;
+use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::{DiskCache, Monitor};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Notify, watch};
@@ -205,6 +206,17 @@ impl Dns {
     /// Sets the clients that may query only the local zones. Their other queries are refused instead of forwarded.
     pub fn set_local_only(&self, clients: BTreeSet<IpAddr>) {
         self.responder.access.set_local_only(clients);
+    }
+
+    /// Sets the local pods, each by an address, its namespace and its name. Namespaces share the concurrency limits.
+    pub fn set_pods<'a>(&self, pods: impl Iterator<Item = (IpAddr, &'a str, &'a str)>) {
+        self.responder.tenants.set(pods);
+    }
+
+    /// The pods that were refused in the last minute because their namespace had used up its share.
+    #[must_use]
+    pub fn overflows(&self) -> Vec<Overflow> {
+        self.responder.tenants.overflows()
     }
 
     /// The desired listen addresses, including the cluster DNS address if this node serves it.

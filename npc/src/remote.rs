@@ -8,11 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use meshwork_api::policy::MeshPod;
+use meshwork_api::quota::fair_order;
 use meshwork_wire::labels::LabelKeys;
 
 use crate::labels::{LabelSelector, PartlyKnown, all};
-use crate::policy::{Action, Direction, Namespaces, Peer, PodSelector, Ports, Rule};
+use crate::policy::{Action, Direction, Namespaces, Peer, PodSelector, Policy, Ports, Rule};
 use crate::world::{CLUSTER_LABEL, NAME_LABEL, PodName, World};
+
+/// The most label keys of one kind that [`LabelKeys::add`] accepts from a node, and their size.
+const MAX_KEYS: usize = 64;
+const MAX_KEY_BYTES: usize = 4096;
 
 /// A pod of another cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,19 +114,19 @@ pub(crate) fn remote_namespaces(selector: &PodSelector, action: Action) -> Optio
 }
 
 impl World {
-    /// The label keys that policies need from other clusters.
+    /// The label keys that policies need from other clusters. Cluster-wide policies come first, and namespaces share the rest.
     #[must_use]
     pub fn asked_labels(&self) -> LabelKeys {
-        let mut asked = LabelKeys::default();
-        for (selector, action) in self.remote_selectors() {
-            let names = |selector: &LabelSelector| -> BTreeSet<String> {
-                let names = selector.demands().map(|demand| demand.name().to_owned());
-                names.filter(|name| !is_implicit(name)).collect()
-            };
-            let namespaces = remote_namespaces(selector, action).map(names).unwrap_or_default();
-            asked.add(LabelKeys { pods: names(&selector.pods), namespaces });
+        let (mut pods, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
+        for (name, policy) in &self.policies {
+            let owner = name.namespace.as_deref().unwrap_or_default();
+            for (selector, action) in remote_selectors(policy) {
+                pods.extend(selector.pods.demands().map(|demand| (owner, demand.name())));
+                let demands = remote_namespaces(selector, action).into_iter().flat_map(LabelSelector::demands);
+                namespaces.extend(demands.map(|demand| (owner, demand.name())));
+            }
         }
-        asked
+        LabelKeys { pods: fair_keys(pods), namespaces: fair_keys(namespaces) }
     }
 
     /// The number of pods per cluster whose selection depends on unknown labels.
@@ -167,11 +172,46 @@ impl World {
 
     /// The peer selectors that apply to other clusters, with their rules' actions.
     fn remote_selectors(&self) -> impl Iterator<Item = (&PodSelector, Action)> {
-        let rules = self.policies.values().flat_map(|policy| [&policy.ingress, &policy.egress]).flatten().flatten();
-        let peers = rules.flat_map(|rule| rule.peers.iter().flatten().map(move |peer| (peer, rule.action)));
-        peers.filter_map(|(peer, action)| match peer {
-            Peer::Pods(selector) if remote_namespaces(selector, action).is_some() => Some((selector, action)),
-            _ => None,
-        })
+        self.policies.values().flat_map(remote_selectors)
+    }
+}
+
+fn remote_selectors(policy: &Policy) -> impl Iterator<Item = (&PodSelector, Action)> {
+    let rules = [&policy.ingress, &policy.egress].into_iter().flatten().flatten();
+    let peers = rules.flat_map(|rule| rule.peers.iter().flatten().map(move |peer| (peer, rule.action)));
+    peers.filter_map(|(peer, action)| match peer {
+        Peer::Pods(selector) if remote_namespaces(selector, action).is_some() => Some((selector, action)),
+        _ => None,
+    })
+}
+
+/// Chooses the keys that other clusters will answer, given each with the namespace that needs it.
+fn fair_keys(wanted: BTreeSet<(&str, &str)>) -> BTreeSet<String> {
+    let cost = |key: &str| (key.len() + 1).max(MAX_KEY_BYTES / MAX_KEYS);
+    let wanted = wanted.into_iter().filter(|(_, key)| !is_implicit(key));
+    let mut wanted = fair_order(wanted, |(namespace, key)| (*namespace, cost(key)));
+    wanted.sort_by_key(|(namespace, _)| !namespace.is_empty());
+    let (mut keys, mut room) = (BTreeSet::new(), MAX_KEY_BYTES);
+    for (_, key) in wanted {
+        if cost(key) <= room && keys.insert(key.to_owned()) {
+            room -= cost(key);
+        }
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_namespaces_label_keys_do_not_displace_anothers() {
+        let short = Vec::from_iter((0..500).map(|number| number.to_string()));
+        let wanted =
+            short.iter().map(|key| ("greedy", key.as_str())).chain([("shop", "example.com/tier"), ("", "zone")]);
+        let mut accepted = LabelKeys::default();
+        accepted.add(LabelKeys { pods: fair_keys(wanted.collect()), ..LabelKeys::default() });
+        assert!(accepted.pods.contains("example.com/tier") && accepted.pods.contains("zone"));
+        assert_eq!(accepted.pods.len(), MAX_KEYS);
     }
 }

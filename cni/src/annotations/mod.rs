@@ -1,8 +1,9 @@
 //! Applies the annotations of a Kubernetes Pod and its Namespace to an attachment.
 //!
-//! They configure the default network only, except that a Namespace's allowed pools restrict every interface. If they are
+//! They configure the default network only, except that a Namespace's [`access`] restricts every interface. If they are
 //! invalid or unknown, ADD fails, and the kubelet publishes the error as an event on the Pod.
 
+mod access;
 mod files;
 mod parse;
 
@@ -11,10 +12,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use meshwork_api::annotations::{Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, KeptAddress, NAMESPACES, PODS};
 use meshwork_api::client::Client;
 use meshwork_api::link::DEFAULT_INTERFACE;
-use meshwork_attach::{AttachRequest, pool_of};
+use meshwork_attach::AttachRequest;
 
+use self::access::Access;
 use self::files::Files;
-use self::parse::{ALLOWED_POOLS, AddressChoice, FLOATING_IPS, NamespaceSettings, POOL, PodSettings, invalid};
+use self::parse::{AddressChoice, FLOATING_IPS, NamespaceSettings, POOL, PodSettings, invalid};
 use crate::config::Config;
 use crate::error::CniError;
 
@@ -63,7 +65,7 @@ pub(crate) fn apply(
 ) -> Result<Applied, CniError> {
     let source = Source { files: Files::open(&config.socket), sandbox };
     let namespace = NamespaceSettings::parse(&request.pod.namespace, &source.namespace(&request.pod.namespace)?)?;
-    let mut applied = Vec::new();
+    let (mut applied, mut is_kept) = (Vec::new(), false);
     if request.interface == DEFAULT_INTERFACE {
         let annotations = config.runtime.pod_annotations.clone().map_or_else(|| source.pod(request), Ok)?;
         let pod = PodSettings::parse(&request.pod.name, &annotations)?;
@@ -78,7 +80,7 @@ pub(crate) fn apply(
                     "{origin} requests {address}, but the network requests {other}; remove one"
                 )));
             }
-            request.claim = true;
+            (request.claim, is_kept) = (true, pod.address == AddressChoice::Kept);
             applied.push(origin);
         }
         if !pod.floating.is_empty() {
@@ -88,33 +90,20 @@ pub(crate) fn apply(
     }
     // The scheduler chooses the node, so an address must be obtainable from any node's blocks.
     request.claim |= sandbox != Sandbox::Other && request.address.is_some();
-    check_pool(client, &namespace, request)?;
-    Ok(Applied(applied))
+    let applied = Applied(applied);
+    let access =
+        Access::new(&request.pod.namespace, &namespace, source.files.as_ref().filter(|_| sandbox != Sandbox::Other));
+    // A kept address was chosen by the allocator, not by the tenant.
+    let chosen = request.address.iter().filter(|_| !is_kept).chain(floating.iter());
+    let chosen = chosen.filter_map(|address| if let IpAddr::V4(address) = address { Some(*address) } else { None });
+    let allowed = access.check_pool(client, request).and_then(|()| access.check_addresses(&Vec::from_iter(chosen)));
+    allowed.map_err(|error| applied.explain(error))?;
+    Ok(applied)
 }
 
 /// Parses annotations as those of a Pod and of a Namespace, for fuzzing.
 pub(crate) fn validate(name: &str, annotations: &Annotations) -> Result<(), CniError> {
     NamespaceSettings::parse(name, annotations).map(drop).and(PodSettings::parse(name, annotations).map(drop))
-}
-
-/// Enforces the Namespace's allowed pools. The daemon keeps floating addresses in the pod's pool.
-fn check_pool(client: &Client, namespace: &NamespaceSettings, request: &AttachRequest) -> Result<(), CniError> {
-    if namespace.allowed_pools.is_none() {
-        return Ok(());
-    }
-    let pool = match (&request.pool, request.address) {
-        // A claimed address selects its pool without naming it.
-        (None, Some(address)) => pool_of(client, address)?.map(|(name, _)| name),
-        (pool, _) => pool.clone(),
-    };
-    if namespace.allows(pool.as_deref()) {
-        return Ok(());
-    }
-    let refused = pool.map_or_else(|| "an address outside all pools".to_owned(), |pool| format!("pool {pool:.64}"));
-    Err(invalid(format!(
-        "{ALLOWED_POOLS} on Namespace {} does not allow {refused} on {}; use a pool that it lists or the Namespace's own",
-        request.pod.namespace, request.interface
-    )))
 }
 
 /// The sidecar's view of the cluster.
@@ -170,7 +159,7 @@ impl Source<'_> {
             KeptAddress::Unassigned => Ok(None),
             KeptAddress::Stored(address) => Ok(Some(address)),
             KeptAddress::NotInStatefulSet => refuse("the Pod does not belong to a StatefulSet"),
-            _ => refuse(&format!("the ConfigMap {KEPT_ADDRESSES} is full")),
+            _ => refuse(&format!("its Namespace has used up its share of the ConfigMap {KEPT_ADDRESSES}")),
         }
     }
 }

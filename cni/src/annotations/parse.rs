@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use meshwork_api::annotations::{Annotations, KEEP_IP, PREFIX, ordinal, parse_bool};
+use ipnet::Ipv4Net;
+use meshwork_api::annotations::{
+    Annotations, KEEP_IP, PREFIX, RESERVED_IPS, list_items, ordinal, parse_bool, parse_ranges,
+};
 
 use crate::error::{CniError, Code};
 use crate::pod_options;
@@ -15,10 +18,10 @@ pub(super) const IPS_BY_ORDINAL: &str = "meshwork/ips-by-ordinal";
 pub(super) const FLOATING_IPS: &str = "meshwork/floating-ips";
 
 const POD_KEYS: &[&str] = &[POOL, IP, IPS_BY_ORDINAL, KEEP_IP, FLOATING_IPS];
-const NAMESPACE_KEYS: &[&str] = &[POOL, ALLOWED_POOLS];
+const NAMESPACE_KEYS: &[&str] = &[POOL, ALLOWED_POOLS, RESERVED_IPS];
 
 /// An unknown key that starts like this is a misspelling or on the wrong kind. Other keys belong to other features.
-const KEY_STEMS: [&str; 6] = ["pool", "allowed", "ip", "address", "keep", "floating"];
+const KEY_STEMS: [&str; 7] = ["pool", "allowed", "ip", "address", "keep", "floating", "reserved"];
 
 /// How a Pod chooses its IPv4 address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +42,10 @@ pub(super) struct PodSettings {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct NamespaceSettings {
     pub(super) pool: Option<String>,
-    /// The pools that pods may use besides `pool`; `None` allows all.
+    /// The pools that pods may use besides `pool`; `None` does not limit them.
     pub(super) allowed_pools: Option<BTreeSet<String>>,
+    /// The addresses that only its pods may request.
+    pub(super) reserved: Vec<Ipv4Net>,
 }
 
 impl PodSettings {
@@ -82,8 +87,17 @@ impl NamespaceSettings {
     pub(super) fn parse(name: &str, annotations: &Annotations) -> Result<Self, CniError> {
         let object = Object::new(format!("Namespace {name}"), annotations, NAMESPACE_KEYS)?;
         // An empty list allows nothing more, which fails closed.
-        let allowed_pools = annotations.get(ALLOWED_POOLS).map(|list| items(list).map(str::to_owned).collect());
-        Ok(Self { pool: object.pool()?, allowed_pools })
+        let allowed_pools = annotations.get(ALLOWED_POOLS).map(|list| list_items(list).map(str::to_owned).collect());
+        let reserved = parse_ranges(object.value(RESERVED_IPS).unwrap_or_default()).map_err(|item| {
+            let cause = format!("{} is not an IPv4 address or CIDR; write one such as 10.32.9.0/28", quote(item));
+            object.invalid(RESERVED_IPS, cause)
+        })?;
+        Ok(Self { pool: object.pool()?, allowed_pools, reserved })
+    }
+
+    /// Whether an annotation names this pool.
+    pub(super) fn names(&self, pool: &str) -> bool {
+        self.pool.as_deref() == Some(pool) || self.allowed_pools.as_ref().is_some_and(|allowed| allowed.contains(pool))
     }
 
     /// Whether an interface may have an address of this pool, or one outside all pools.
@@ -117,7 +131,7 @@ impl<'a> Object<'a> {
 
     fn pool(&self) -> Result<Option<String>, CniError> {
         let Some(value) = self.value(POOL) else { return Ok(None) };
-        match items(value).collect::<Vec<_>>()[..] {
+        match list_items(value).collect::<Vec<_>>()[..] {
             [pool] => Ok(Some(pool.to_owned())),
             _ => Err(self.invalid(POOL, format!("{} is not the name of one pool", quote(value)))),
         }
@@ -132,17 +146,12 @@ impl<'a> Object<'a> {
             Some(IpAddr::V6(address)) => Err(format!("{address} is an IPv6 address; only IPv4 can be requested")),
             None => Err(format!("{} is not an IP address; write one such as 10.32.0.9", quote(item))),
         };
-        items(value).map(parse).collect::<Result<_, _>>().map_err(|cause| self.invalid(key, cause))
+        list_items(value).map(parse).collect::<Result<_, _>>().map_err(|cause| self.invalid(key, cause))
     }
 
     fn invalid(&self, key: &str, cause: String) -> CniError {
         invalid(format!("{key} on {}: {cause}", self.description))
     }
-}
-
-/// The items of a list that is separated by commas or white space, or written as a JSON array.
-fn items(list: &str) -> impl Iterator<Item = &str> {
-    list.split(|letter: char| letter.is_whitespace() || ",[]\"'".contains(letter)).filter(|item| !item.is_empty())
 }
 
 /// Shortens a value, because events are truncated at 1 KiB and the remedy comes last.
@@ -200,6 +209,7 @@ mod tests {
             ("web", &[(POOL, "a,b")], "one pool"),
             ("web", &[("meshwork/IPs", "10.32.0.8")], "not supported on the Pod"),
             ("web", &[(ALLOWED_POOLS, "a")], "not supported on the Pod"),
+            ("web", &[(RESERVED_IPS, "10.32.0.8")], "not supported on the Pod"),
         ] {
             let details = PodSettings::parse(name, &annotations(pairs)).unwrap_err().details;
             assert!(details.contains(pairs[0].0) && details.contains(cause) && details.len() < 300, "{details}");
@@ -215,5 +225,15 @@ mod tests {
         assert_eq!(allowed(&[(POOL, "web")]), [true, true, true]);
         assert_eq!(allowed(&[(POOL, "web"), (ALLOWED_POOLS, "")]), [false, true, false]);
         assert_eq!(allowed(&[(ALLOWED_POOLS, "db")]), [true, false, true]);
+    }
+
+    #[test]
+    fn a_namespace_reserves_addresses_and_exact_cidrs() {
+        let parse = |list| NamespaceSettings::parse("shop", &annotations(&[(RESERVED_IPS, list)]));
+        let expected = ["10.32.0.9/32", "10.32.9.0/28"].map(|range| range.parse::<Ipv4Net>().unwrap());
+        assert_eq!(parse("10.32.0.9, 10.32.9.0/28").unwrap().reserved, expected);
+        for list in ["10.32.0.9/24", "fd00::/64", "all"] {
+            assert!(parse(list).unwrap_err().details.contains(list));
+        }
     }
 }

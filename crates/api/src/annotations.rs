@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 /// The prefix of all Meshwork annotations.
@@ -14,6 +15,9 @@ pub const PREFIX: &str = "meshwork/";
 
 /// The Pod annotation for which `mesh-cluster` writes a [`KeptAddress`].
 pub const KEEP_IP: &str = "meshwork/keep-ip";
+
+/// The Namespace annotation with the addresses that only its pods may request. Earlier releases ignore it.
+pub const RESERVED_IPS: &str = "meshwork/reserved-ips";
 
 /// The CNI capability with which containerd and CRI-O pass a Pod's annotations themselves. Multus does not forward it.
 pub const CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
@@ -29,6 +33,30 @@ pub const PODS: &str = "pods";
 pub const POD_NAMES: &str = "pod-names";
 /// The subdirectory with a [`KeptAddress`] for each of those Pods that sets [`KEEP_IP`], by UID.
 pub const KEPT: &str = "kept";
+/// The subdirectory with the [`Owners`] of addresses, in the files [`KEPT`] and [`RESERVED`].
+pub const OWNERS: &str = "owners";
+/// The file with each Namespace's [`RESERVED_IPS`].
+pub const RESERVED: &str = "reserved";
+/// The subdirectory that the init container writes.
+pub const SETTINGS: &str = "settings";
+/// Its file with the [`NamespaceAccess`].
+pub const ACCESS: &str = "namespace-access";
+
+/// Addresses by namespace.
+pub type Owners = BTreeMap<String, Vec<Ipv4Net>>;
+
+/// What pods may use without an annotation on their Namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum NamespaceAccess {
+    /// No isolated pool, and no fixed or floating address.
+    Restricted,
+    /// Any pool, and any address that is not kept or reserved for another Namespace.
+    Open,
+    /// As `Open`, but only because the installation is older than the setting.
+    OpenSinceUpgrade,
+}
 
 /// An object's annotations. Their file is JSON, or empty if there are none.
 pub type Annotations = BTreeMap<String, String>;
@@ -58,6 +86,22 @@ pub fn directory(beside: &Path) -> PathBuf {
 #[must_use]
 pub fn parse_bool(value: &str) -> Option<bool> {
     value.trim().to_ascii_lowercase().parse().ok()
+}
+
+/// The items of a list that is separated by commas or white space, or written as a JSON array.
+pub fn list_items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(|letter: char| letter.is_whitespace() || ",[]\"'".contains(letter)).filter(|item| !item.is_empty())
+}
+
+/// Parses a list of IPv4 addresses and CIDRs.
+///
+/// # Errors
+/// Returns the first item that is neither, or that has bits set beyond its prefix.
+pub fn parse_ranges(list: &str) -> Result<Vec<Ipv4Net>, &str> {
+    let range = |item: &str| item.parse::<Ipv4Net>().ok().filter(|range| range.trunc() == *range);
+    list_items(list)
+        .map(|item| item.parse::<Ipv4Addr>().ok().map(Ipv4Net::from).or_else(|| range(item)).ok_or(item))
+        .collect()
 }
 
 /// The ordinal at the end of a StatefulSet pod's name.

@@ -21,6 +21,7 @@ pub mod netcheck;
 #[cfg(test)]
 mod openapi;
 pub mod policy;
+pub mod quota;
 pub mod rotation;
 pub mod service;
 pub mod service_proxy;

@@ -27,6 +27,9 @@ pub struct PodNetwork {
     /// Where the ranges come from, for operators.
     #[serde(default)]
     pub source: String,
+    /// Whether Namespaces must name their isolated pools and requested addresses by default. Earlier releases did not require it.
+    #[serde(default)]
+    pub restricts_namespaces: bool,
 }
 
 /// An IP family, serialized as a value of `meshd --ip-family`.

@@ -24,7 +24,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Accepts connections forever. Closes those from disallowed clients or over the limit.
 pub(super) async fn serve(listener: TcpListener, responder: Arc<Responder>) {
-    let limit = ConcurrencyLimit::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT);
+    let limit = ConcurrencyLimit::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT, Arc::clone(&responder.tenants));
     loop {
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,

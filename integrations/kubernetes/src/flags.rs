@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use meshwork_logging::LogFormat;
 
 /// Command-line options.
@@ -90,6 +90,22 @@ pub(crate) struct PrepareArgs {
     /// Output path of the file for meshd --config
     #[arg(long, env = "MESHD_CONFIG", value_name = "FILE", default_value = "/run/meshwork/node.toml")]
     pub(crate) settings: PathBuf,
+
+    /// What pods may use without an annotation on their Namespace [default: restricted, or open if an earlier release
+    /// installed the cluster]
+    #[arg(long, env = ACCESS_VARIABLE, value_name = "MODE", value_enum)]
+    pub(crate) namespace_access: Option<AccessMode>,
+}
+
+/// The variable of `--namespace-access`, which the manifest takes from the ConfigMap `meshwork`.
+pub(crate) const ACCESS_VARIABLE: &str = "MESH_CLUSTER_NAMESPACE_ACCESS";
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum AccessMode {
+    /// No isolated pool, and no fixed or floating address
+    Restricted,
+    /// Any pool, and any address that is not kept or reserved for another Namespace
+    Open,
 }
 
 #[derive(Debug, Args)]

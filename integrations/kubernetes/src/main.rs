@@ -10,6 +10,7 @@
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
 //! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
 //! - [`services`]: exports and imports Services
+//! - [`overflows`]: reports objects that exceed their namespace's share of a quota
 //! - [`leave`]: hands over address blocks before a node is deleted
 //! - [`migration`]: supports `kubectl meshwork migrate` on the node
 //! - [`uninstall`]: removes the installed files
@@ -23,6 +24,7 @@ mod flags;
 mod leave;
 mod migration;
 mod network;
+mod overflows;
 mod pod_network;
 mod prepare;
 mod reconcile;

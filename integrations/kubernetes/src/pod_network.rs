@@ -1,4 +1,4 @@
-//! Agrees on the cluster's pod ranges and IP families.
+//! Agrees on the cluster's pod ranges and IP families, and on whether it is a new installation.
 //!
 //! The first node stores its choice in the ring's ConfigMap by compare-and-swap, and the others adopt it. Each node keeps
 //! a copy beside its leases, so neither a reconfigured cluster nor a lost ConfigMap changes the range of a running mesh.
@@ -51,8 +51,10 @@ pub(crate) async fn agree(
         let proposal = match (data.get(NETWORK_KEY), local.clone()) {
             (Some(stored), Some(local)) => match serde_json::from_str::<PodNetwork>(stored) {
                 // A joined cluster has no ring entry, so a new node may have mistaken it for a new installation.
-                Ok(mut stored) if local == earlier_release() && stored.family.is_some() => {
-                    stored.family = None;
+                Ok(mut stored)
+                    if local == earlier_release() && (stored.family.is_some() || stored.restricts_namespaces) =>
+                {
+                    (stored.family, stored.restricts_namespaces) = (None, false);
                     stored
                 }
                 Ok(stored) if stored.ranges == local.ranges => break local,

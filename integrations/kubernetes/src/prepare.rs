@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client};
+use meshwork_api::annotations::{self, ACCESS, NamespaceAccess, SETTINGS};
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_identity::{Invitation, Secret};
 use meshwork_kubernetes::{Connection, DiskCache};
@@ -20,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{ClusterError, has_code};
 use crate::files::{PRIVATE, PROGRAM, PUBLIC, put, remove};
-use crate::flags::{NodeArgs, PrepareArgs};
+use crate::flags::{AccessMode, NodeArgs, PrepareArgs};
 use crate::secret::{self, Secrets};
 use crate::{network, pod_network};
 
@@ -48,6 +49,8 @@ struct Prepared {
     secret_files: Vec<PathBuf>,
     /// [`Settings`] as TOML.
     settings: String,
+    #[serde(default)]
+    restricts_namespaces: bool,
 }
 
 /// Daemon settings derived from the cluster. Flags and environment variables override them.
@@ -109,10 +112,16 @@ impl Joined {
 }
 
 pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Result<(), ClusterError> {
-    put(&args.settings, settings(connection, args).await?.as_bytes(), PUBLIC)?;
+    let prepared = settings(connection, args).await?;
+    put(&args.settings, prepared.settings.as_bytes(), PUBLIC)?;
+    let access = match (args.namespace_access, prepared.restricts_namespaces) {
+        (Some(AccessMode::Restricted), _) | (None, true) => NamespaceAccess::Restricted,
+        (Some(AccessMode::Open), _) => NamespaceAccess::Open,
+        (None, false) => NamespaceAccess::OpenSinceUpgrade,
+    };
     // From now on the plugin waits for annotations instead of assuming that there are none.
-    let path = meshwork_api::annotations::directory(&args.settings);
-    fs::create_dir_all(&path).map_err(|source| ClusterError::File { path, source })?;
+    let path = annotations::directory(&args.settings).join(SETTINGS).join(ACCESS);
+    put(&path, serde_json::json!(access).to_string().as_bytes(), PUBLIC)?;
     let plugin = fs::read(&args.plugin).map_err(|source| ClusterError::File { path: args.plugin.clone(), source })?;
     put(&args.runtime.plugins.join(network::PLUGIN), &plugin, PROGRAM)?;
     tracing::info!(node = %args.place.node, "wrote the meshd settings and installed the CNI plugin");
@@ -120,7 +129,7 @@ pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Resu
 }
 
 /// Returns the current settings, or the cached ones during an outage.
-async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<String, ClusterError> {
+async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<Prepared, ClusterError> {
     let cache = DiskCache::new(args.state_dir.join(CACHE_DIRECTORY), connection);
     let marker = args.settings.with_file_name(CACHED_REVISION);
     let cached = cache.load::<Prepared>().unwrap_or_else(|error| {
@@ -136,7 +145,7 @@ async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<String,
             Err(_) => {
                 tracing::warn!("the API server is unavailable; using cached settings");
                 put(&marker, cached.revision.as_bytes(), PUBLIC)?;
-                return Ok(cached.settings);
+                return Ok(cached);
             }
         },
     };
@@ -144,7 +153,7 @@ async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<String,
         tracing::warn!(%error, path = %cache.path().display(), "cannot cache the settings; the next start needs the API server");
     }
     remove(&marker)?;
-    Ok(prepared.settings)
+    Ok(prepared)
 }
 
 async fn fetch_with_retries(client: &Client, args: &PrepareArgs) -> Result<Prepared, ClusterError> {
@@ -191,7 +200,8 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
         joined,
     };
     let text = toml::to_string(&settings).map_err(|error| ClusterError::Entry(error.to_string()))?;
-    Ok(Prepared { node: settings.nickname, revision, secret_files: settings.secret_file, settings: text })
+    let (node, secret_files) = (settings.nickname, settings.secret_file);
+    Ok(Prepared { node, revision, secret_files, settings: text, restricts_namespaces: network.restricts_namespaces })
 }
 
 /// Changes when the Secret is edited or the Node is recreated.

@@ -1,6 +1,7 @@
 //! Exchanges pod labels with other clusters through the daemon. Only requested labels are published.
 
 use meshwork_api::policy::LabelExchange;
+use meshwork_api::quota::divide;
 use meshwork_npc::labels::Labels;
 use meshwork_npc::{Source, World};
 use meshwork_wire::labels::{LabelKeys, LabelRecord};
@@ -23,15 +24,9 @@ pub(super) fn exchange(state: &mut State, has_server: bool) -> LabelExchange {
     let is_known =
         |pod: &&LinkedPod| !has_server || !pod.from_runtime || state.sources.tells_of(Source::Cluster, &pod.name);
     let world = state.sources.world();
-    let told =
-        state.links.values().filter(is_known).filter_map(|pod| Some((pod.key.clone(), answer(world, pod, of_us)?)));
-    let mut room = MAX_BYTES;
-    let pods = told.take_while(|(_, labels)| {
-        let left = room.checked_sub(size(labels));
-        room = left.unwrap_or_default();
-        left.is_some()
-    });
-    LabelExchange { asked, pods: pods.collect() }
+    let told = state.links.values().filter(is_known).filter_map(|pod| Some((pod, answer(world, pod, of_us)?)));
+    let (told, _) = divide(&mut { MAX_BYTES }, told, |(pod, labels)| (pod.name.namespace.as_str(), size(labels)));
+    LabelExchange { asked, pods: told.into_iter().map(|(pod, labels)| (pod.key.clone(), labels)).collect() }
 }
 
 fn answer(world: &World, pod: &LinkedPod, asked: &LabelKeys) -> Option<LabelRecord> {

@@ -71,6 +71,7 @@ impl From<FloatingError> for ApiError {
             FloatingError::OutsideRange(..)
             | FloatingError::OtherPool(_)
             | FloatingError::NoIpv4
+            | FloatingError::OverShare
             | FloatingError::TooMany => (StatusCode::BAD_REQUEST, "bad_request"),
             FloatingError::OlderMember(_) => (StatusCode::NOT_IMPLEMENTED, "peer_too_old"),
             FloatingError::NotReserved { .. } => (StatusCode::SERVICE_UNAVAILABLE, "owner_silent"),

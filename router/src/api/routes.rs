@@ -134,6 +134,7 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.native_routing = services.node.native_routing().await?;
     report.vpc_routes = services.node.vpc_routes().await?;
     report.warnings = services.node.warnings().await?;
+    report.overflows = services.node.overflows().await?;
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use meshwork_api::model::BgpPrefixKind as Kind;
+use meshwork_api::quota::{Overflow, divide};
 use meshwork_kubernetes::{Churn, DiskCache, Mirror, Monitor, ObjectKey, Server, Watch, WatchEvent};
 use serde_json::Value;
 
@@ -17,6 +18,9 @@ use crate::config::OutsideAccess;
 
 /// In the state directory. With it, a restart during an API server outage keeps the routes.
 pub(super) const CACHE_DIRECTORY: &str = "bgp-cache";
+
+/// Enough for 10,000 dual-stack Services with a load balancer each.
+const MAX_ADDRESSES: usize = 40_000;
 
 const SERVICE_FIELDS: &[&str] = &[
     "spec.type",
@@ -63,17 +67,29 @@ impl Catalog {
         std::mem::replace(&mut self.has_changed, false)
     }
 
-    /// Load balancers come first and external IPs, which any tenant can add, last. An address may be repeated.
-    pub(super) fn addresses(&self) -> Vec<(IpAddr, Kind)> {
+    /// The addresses within each namespace's share, and the Services that exceed it. Load balancers come first and external
+    /// IPs, which any tenant can add, last. An address may be repeated.
+    pub(super) fn addresses(&self) -> (Vec<(IpAddr, Kind)>, Vec<Overflow>) {
         let local: BTreeSet<_> = self.local_slices.values().map(|(service, is_v6)| (service, *is_v6)).collect();
         let mut addresses = Vec::new();
         for (service, candidates) in &self.services {
+            let name = (service.namespace.as_deref().unwrap_or_default(), service.name.as_str());
             let is_served =
                 |it: &&Address| !it.needs_local_endpoint || local.contains(&(service, it.address.is_ipv6()));
-            addresses.extend(candidates.iter().filter(is_served).map(|it| (it.address, it.kind)));
+            addresses.extend(candidates.iter().filter(is_served).map(|it| (name, it)));
         }
-        addresses.sort_by_key(|(_, kind)| (*kind != Kind::LoadBalancer, *kind));
-        addresses
+        let priority = |(_, it): &((&str, &str), &Address)| (it.kind != Kind::LoadBalancer, it.kind);
+        addresses.sort_by_key(priority);
+        let (mut granted, refused) = divide(&mut { MAX_ADDRESSES }, addresses, |((namespace, _), _)| (*namespace, 1));
+        granted.sort_by_key(priority);
+        let message = format!(
+            "BGP does not announce all its addresses, because its namespace has used up its share of {MAX_ADDRESSES} routes; \
+             use fewer addresses, or narrow the announced ranges"
+        );
+        (
+            granted.iter().map(|(_, it)| (it.address, it.kind)).collect(),
+            Overflow::of_cluster("Service", refused.iter().map(|(name, _)| *name), &message),
+        )
     }
 
     fn service(&mut self, event: WatchEvent<Value>) {
@@ -180,11 +196,25 @@ mod tests {
             catalog.slice(WatchEvent::Put(
                 json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": [endpoint] }),
             ));
-            Vec::from_iter(catalog.addresses().iter().map(|(address, _)| address.to_string())).join(" ")
+            Vec::from_iter(catalog.addresses().0.iter().map(|(address, _)| address.to_string())).join(" ")
         };
         assert_eq!(with_endpoint("blog", json!({ "nodeName": "n1" })), "10.96.0.9");
         assert_eq!(with_endpoint("shop", json!({ "nodeName": "n2" })), "10.96.0.9");
         assert_eq!(with_endpoint("shop", json!({ "nodeName": "n1" })), "203.0.113.1 10.96.0.9 192.0.2.1");
         assert_eq!(with_endpoint("shop", json!({ "nodeName": "n1", "conditions": { "ready": false } })), "10.96.0.9");
+    }
+
+    #[test]
+    fn one_namespaces_addresses_do_not_displace_anothers() {
+        let access = OutsideAccess { external_ips: vec!["198.18.0.0/15".parse().unwrap()], ..Default::default() };
+        let mut catalog = Catalog::new(access, "n1".to_owned());
+        let many = Vec::from_iter((0..MAX_ADDRESSES).map(|number| format!("198.18.{}.{}", number / 256, number % 256)));
+        for (namespace, addresses) in [("greedy", json!(many)), ("shop", json!(["198.19.0.1"]))] {
+            let metadata = json!({ "namespace": namespace, "name": "web" });
+            catalog.service(WatchEvent::Put(json!({ "metadata": metadata, "spec": { "externalIPs": addresses } })));
+        }
+        let (addresses, overflows) = catalog.addresses();
+        assert!(addresses.len() == MAX_ADDRESSES && addresses.contains(&([198, 19, 0, 1].into(), Kind::ExternalIp)));
+        assert!(overflows.iter().map(|overflow| &overflow.namespace).eq(["greedy"]));
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_api::model::{API_VERSION, Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState};
+use meshwork_api::quota::Overflow;
 use meshwork_bgp::{Restart, Routes};
 use meshwork_kubernetes::Monitor;
 use tokio::sync::watch;
@@ -31,9 +32,6 @@ const ADDRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A starting node may wait 10 s for its peers before it trusts its prefixes.
 const START_GRACE: Duration = Duration::from_secs(20);
 
-/// Enough for 10,000 dual-stack Services with a load balancer each.
-const MAX_SERVICE_ADDRESSES: usize = 40_000;
-
 struct Speaker<'a> {
     bgp: &'a BgpConfig,
     config: &'a Config,
@@ -49,7 +47,7 @@ struct Speaker<'a> {
     sessions: Vec<watch::Receiver<BgpSession>>,
     own: Option<OwnPrefixes>,
     prefixes: Vec<BgpPrefix>,
-    is_over_limit: bool,
+    overflows: Vec<Overflow>,
     /// Whether Service addresses are waiting for the proxy.
     is_withholding: bool,
     /// Whether the routers have been left with the previous process's routes for as long as a restart may take.
@@ -86,7 +84,7 @@ pub(super) async fn run(
         sessions: Vec::new(),
         own: None,
         prefixes: Vec::new(),
-        is_over_limit: false,
+        overflows: Vec::new(),
         is_withholding: false,
         is_overdue: false,
         address_error: None,
@@ -128,7 +126,8 @@ impl Speaker<'_> {
             let problems = self.problems(&sessions, monitor, started.elapsed());
             let state = (sessions, problems);
             if has_changed || reported.as_ref() != Some(&state) {
-                self.node.report_health(Measurement::Bgp(Arc::new(self.report(state.clone())))).await?;
+                let report = Arc::new(self.report(state.clone()));
+                self.node.report_health(Measurement::Bgp(report, self.overflows.clone())).await?;
                 reported = Some(state);
             }
             sleep(POLL_INTERVAL).await;
@@ -162,15 +161,15 @@ impl Speaker<'_> {
         let Some(own) = &self.own else { return };
         let mut kinds = BTreeMap::<IpNet, BgpPrefixKind>::new();
         // A drained node is about to go away, and other nodes serve the same addresses.
-        let mut addresses = if own.is_draining { Vec::new() } else { catalog.addresses() };
+        let (mut addresses, overflows) = if own.is_draining { Default::default() } else { catalog.addresses() };
         // Outdated rules are no reason: all nodes get the same Services, so all of them might withdraw.
         self.is_withholding =
             matches!(self.readiness, Readiness::Starting | Readiness::Failing) && !addresses.is_empty();
         if self.is_withholding {
             addresses.clear();
         }
-        self.is_over_limit = addresses.len() > MAX_SERVICE_ADDRESSES;
-        for (address, kind) in addresses.into_iter().take(MAX_SERVICE_ADDRESSES) {
+        self.overflows = overflows;
+        for (address, kind) in addresses {
             kinds.entry(address.into()).or_insert(kind);
         }
         if self.bgp.access.has_pods {
@@ -213,16 +212,13 @@ impl Speaker<'_> {
                  remove its sources from --bgp-allow-unencrypted"
             )
         });
-        let over_limit = self.is_over_limit.then(|| {
-            format!("BGP announces only the first {MAX_SERVICE_ADDRESSES} Service addresses; narrow their ranges")
-        });
         let withheld = (self.is_withholding && !sessions.is_empty()).then(|| {
             "BGP announces no Service addresses, because the service proxy has not installed its rules; resolve the proxy's \
              problems in `meshctl status`"
                 .to_owned()
         });
         let watches = monitor.health().faults.into_iter().map(|fault| format!("BGP: {fault}"));
-        down.chain(unsent).chain(over_limit).chain(withheld).chain(watches).chain(self.address_error.clone()).collect()
+        down.chain(unsent).chain(withheld).chain(watches).chain(self.address_error.clone()).collect()
     }
 
     fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<String>)) -> Bgp {

@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use meshwork_api::model::{DnsStatus, Resolver};
 use meshwork_dns::Dns;
+use meshwork_ipam::Leases;
 
 use crate::config::{Config, is_for_dns};
 
@@ -35,6 +36,12 @@ pub(crate) fn dedicated_addresses(config: &Config, listen: &BTreeSet<SocketAddr>
     let is_configured = |address: &SocketAddr| configured.is_some_and(|configured| configured.contains(address));
     let only = listen.iter().filter(|address| is_for_dns(address.ip()) || !is_configured(address));
     only.map(SocketAddr::ip).collect()
+}
+
+/// Tells the server which namespace each local client belongs to.
+pub(crate) fn set_pods(dns: &Dns, leases: &Leases) {
+    let pods = leases.values().map(|lease| &lease.pod);
+    dns.set_pods(pods.flat_map(|pod| pod.addresses.iter().map(|address| (*address, &*pod.namespace, &*pod.name))));
 }
 
 pub(crate) fn status(dns: &Dns) -> DnsStatus {

@@ -1,20 +1,26 @@
 //! Checks of new declarations, and explanations for addresses that cannot be used.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
 
 use meshwork_api::model::{API_VERSION, FloatingAddress, FloatingAddresses, FloatingPod};
+use meshwork_api::quota::{Overflow, may_hold};
+use meshwork_gossip::limits::ENTRY_OVERHEAD;
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{PodKey, Pods};
 
-use super::record::{Declarer, MAX_DECLARED, MAX_PODS, Scope};
+use super::record::{Declarer, MAX_DECLARED, MAX_DECLARED_BYTES, MAX_PODS, MIN_DECLARATION_BYTES, Scope};
 use super::{Declaration, Floating};
 use crate::ipam::allocator::{Allocator, LocalPool, View};
 use crate::ipam::holders::describe_holder;
 use crate::ipam::owners::Owners;
 use crate::ipam::small_blocks::older_member;
 use crate::membership::Mesh;
+
+/// How long a refused pod is reported. The kubelet retries sooner.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a floating address cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +56,11 @@ pub(crate) enum FloatingError {
         MAX_PODS
     )]
     TooMany,
+    #[error(
+        "cannot declare floating addresses: the namespace has used up its share of them on this node; declare fewer, or use \
+         another node"
+    )]
+    OverShare,
     #[error("cannot watch floating addresses: failed to open a packet socket: {0}; grant meshd CAP_NET_RAW")]
     Socket(String),
 }
@@ -78,9 +89,7 @@ impl Floating {
     pub(super) fn check(&self, context: Context<'_>, new: &Declaration) -> Result<(), FloatingError> {
         let (mesh, range) = (context.mesh, context.mesh.config().range4);
         let others = || self.state.local.all().filter(|other| other.key != new.key);
-        if others().chain([new]).flat_map(|pod| &pod.addresses).collect::<BTreeSet<_>>().len() > MAX_DECLARED {
-            return Err(FloatingError::TooMany);
-        }
+        check_share(others(), new)?;
         for &address in &new.addresses {
             if !range.contains(&address) || [range.network(), range.broadcast()].contains(&address) {
                 return Err(FloatingError::OutsideRange(address, range));
@@ -144,11 +153,14 @@ impl Floating {
     pub(crate) fn faults(&self, context: Context<'_>, allocator: &Allocator) -> BTreeSet<String> {
         let of_pod = |pod| self.readiness(context, pod).and_then(|()| check_pools(allocator, pod)).err();
         let errors = self.state.local.committed().filter_map(of_pod).chain(self.socket_error.clone());
-        let unpublished = self.unpublished.first().map(|address| {
+        let is_tenants =
+            |address: &Ipv4Addr| self.state.table.declarers(*address).all(|(_, scope, _)| !scope.namespace.is_empty());
+        let unpublished = Vec::from_iter(self.unpublished.iter().filter(|address| !is_tenants(address)));
+        let unpublished = unpublished.first().map(|address| {
             format!(
                 "cannot publish {} floating address(es), such as {address}: this node's gossip entries are at their size \
                  limit; run fewer pods on it, or declare fewer addresses in its blocks",
-                self.unpublished.len()
+                unpublished.len()
             )
         });
         let declared = self.state.local.committed().find_map(|pod| pod.addresses.first());
@@ -157,6 +169,23 @@ impl Floating {
             Some(format!("{peer} runs an older release and cannot reach the floating address {address}; upgrade it"))
         });
         errors.map(|error| error.to_string()).chain(unpublished).chain(unreachable).chain(self.files.faults()).collect()
+    }
+
+    /// Remembers one pod per namespace that got [`FloatingError::OverShare`].
+    pub(super) fn note_refusal(&mut self, now: Instant, pod: &Declaration) {
+        self.refused.retain(|_, (_, until)| now < *until);
+        self.refused.insert(pod.namespace.clone(), (pod.name.clone(), now + REFUSAL_TIMEOUT));
+    }
+
+    /// The pods that were refused recently, and those whose addresses this node cannot publish or reserve.
+    pub(crate) fn overflows(&self, now: Instant) -> Vec<Overflow> {
+        let refused = self.refused.iter().filter(|(_, (_, until))| now < *until);
+        let refused = refused.map(|(namespace, (name, _))| (namespace.as_str(), name.as_str()));
+        let waiting = self.unpublished.iter().flat_map(|address| self.state.table.declarers(*address));
+        let waiting = waiting.map(|(_, scope, pod)| (scope.namespace.as_str(), pod.name.as_str()));
+        let message = "cannot use a floating address, because its namespace has used up its share of them on the pod's node \
+                       or on the node that owns the address; declare fewer";
+        Overflow::of_node("Pod", refused.chain(waiting), message)
     }
 
     /// `GET /v1/floating`
@@ -180,6 +209,28 @@ impl Floating {
         };
         FloatingAddresses { api: API_VERSION, addresses: table.declared().map(describe).collect() }
     }
+}
+
+/// Checks the limits on a node's declarations. Pods without a namespace are the operator's, and need not leave room.
+pub(super) fn check_share<'a>(
+    others: impl Iterator<Item = &'a Declaration>,
+    new: &'a Declaration,
+) -> Result<(), FloatingError> {
+    // A pod that is attached again has a committed and a pending declaration.
+    let pods: BTreeMap<_, _> = others.chain([new]).map(|pod| (&pod.key, pod)).collect();
+    let (own, others): (Vec<_>, Vec<_>) = pods.into_values().partition(|pod| pod.namespace == new.namespace);
+    let cost = |pod: &&Declaration| {
+        const FIXED_FIELDS: usize = 24;
+        let names = pod.namespace.len() + pod.name.len() + pod.key.sandbox.len() + pod.key.interface.len();
+        pod.addresses.len() * MIN_DECLARATION_BYTES.max(ENTRY_OVERHEAD + FIXED_FIELDS + names)
+    };
+    if !new.namespace.is_empty()
+        && !may_hold(MAX_DECLARED_BYTES, others.iter().map(cost).sum(), own.iter().map(cost).sum())
+    {
+        return Err(FloatingError::OverShare);
+    }
+    let addresses: BTreeSet<_> = own.iter().flat_map(|pod| &pod.addresses).collect();
+    if addresses.len() > MAX_DECLARED { Err(FloatingError::TooMany) } else { Ok(()) }
 }
 
 /// Pools can be isolated, so a pod must not use an address of another pool.

@@ -53,6 +53,8 @@ pub(crate) struct Floating {
     published: BTreeMap<Ipv4Addr, Entry>,
     /// The addresses whose declarations or reservations do not fit in gossip.
     unpublished: BTreeSet<Ipv4Addr>,
+    /// By namespace, the last pod that exceeded its share, and until when that is reported.
+    refused: BTreeMap<String, (String, Instant)>,
     assignments: BTreeMap<Ipv4Addr, Assignment>,
     prober: Option<Prober>,
     socket_error: Option<FloatingError>,
@@ -77,6 +79,7 @@ impl Floating {
             request_number: 0,
             published: BTreeMap::new(),
             unpublished: BTreeSet::new(),
+            refused: BTreeMap::new(),
             assignments: BTreeMap::new(),
             prober: None,
             socket_error: None,
@@ -96,7 +99,11 @@ impl Floating {
 
     /// Publishes a declaration ahead of its lease, so that the owners reserve its addresses.
     pub(crate) fn begin(&mut self, now: Instant, context: Context<'_>, new: Declaration) -> Result<(), FloatingError> {
-        self.check(context, &new)?;
+        let checked = self.check(context, &new);
+        if checked == Err(FloatingError::OverShare) {
+            self.note_refusal(now, &new);
+        }
+        checked?;
         self.open_prober()?;
         self.state.local.begin(now, new);
         self.is_dirty = true;

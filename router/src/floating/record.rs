@@ -7,8 +7,14 @@ use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
 use meshwork_wire::record::{PodKey, Store, StoreId};
 use serde::{Deserialize, Serialize};
 
-/// The most addresses that the pods of one node may declare.
+/// The most addresses that the pods of one namespace may declare on one node.
 pub(super) const MAX_DECLARED: usize = 64;
+
+/// The least that one pod's declaration of one address is charged, in gossip bytes. Usual names take less.
+pub(super) const MIN_DECLARATION_BYTES: usize = 160;
+
+/// The gossip bytes that namespaces share for a node's declarations. One alone may hold half.
+pub(super) const MAX_DECLARED_BYTES: usize = 2 * MAX_DECLARED * MIN_DECLARATION_BYTES;
 
 /// The most pods of one node that may declare an address, so that its entry fits in gossip.
 pub(super) const MAX_PODS: usize = 8;

@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
+use meshwork_api::quota::may_hold;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 use serde::{Deserialize, Serialize};
@@ -122,7 +123,8 @@ impl Table {
         scopes.min_by_key(|scope| Some(*scope) != self.scope(address)).cloned()
     }
 
-    /// The reservations that fit in an owner's budget, existing ones first, and the addresses that do not.
+    /// The reservations that fit in an owner's budget, existing ones first, and the addresses that do not. A new one
+    /// must also be within its namespace's share.
     pub(super) fn choose_reservations(
         &self,
         addresses: impl Iterator<Item = Ipv4Addr>,
@@ -131,10 +133,17 @@ impl Table {
         let mut chosen: Vec<_> =
             addresses.filter_map(|address| Some((address, self.choose_scope(address, range)?))).collect();
         chosen.sort_by_key(|(address, scope)| (self.scope(*address) != Some(scope), scope.cost()));
-        let mut bytes = 0;
-        let (fitting, rest): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(_, scope)| {
-            bytes += scope.cost();
-            bytes <= MAX_RESERVED_BYTES
+        let (mut bytes, mut by_namespace) = (0, BTreeMap::<(String, String), usize>::new());
+        let (fitting, rest): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(address, scope)| {
+            let own = by_namespace.entry((scope.cluster.clone(), scope.namespace.clone())).or_default();
+            let fits = match scope.namespace.is_empty() || self.scope(*address) == Some(scope) {
+                true => bytes + scope.cost() <= MAX_RESERVED_BYTES,
+                false => may_hold(MAX_RESERVED_BYTES, bytes - *own, *own + scope.cost()),
+            };
+            if fits {
+                (bytes, *own) = (bytes + scope.cost(), *own + scope.cost());
+            }
+            fits
         });
         (fitting, rest.into_iter().map(|(address, _)| address).collect())
     }

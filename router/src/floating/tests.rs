@@ -1,7 +1,7 @@
 use meshwork_api::model::DEFAULT_RANGE4;
 use meshwork_ipam::Leases;
 
-use super::admission::crosses_isolation;
+use super::admission::{check_share, crosses_isolation};
 use super::local::Local;
 use super::record::{Declarer, MAX_RESERVED_BYTES, MAX_TEXT, Scope};
 use super::table::{RENEWAL_TIMEOUT, Table};
@@ -140,7 +140,7 @@ fn reservations_stay_within_their_budget_and_existing_ones_are_kept() {
 
     let (chosen, rest) = table.choose_reservations(table.declared(), DEFAULT_RANGE4);
     assert_eq!((chosen[0].0, chosen.len() + rest.len()), (ADDRESS, 201));
-    assert_eq!(chosen.len(), MAX_RESERVED_BYTES / scope.cost());
+    assert_eq!(chosen.len(), MAX_RESERVED_BYTES / 2 / scope.cost(), "a namespace leaves half");
     let mut net = Fixture::new(&[]);
     let before = net.mesh.gossip().own_bytes();
     for (address, scope) in chosen {
@@ -148,6 +148,36 @@ fn reservations_stay_within_their_budget_and_existing_ones_are_kept() {
         net.mesh.gossip_mut().put::<FloatingEntries>(net.now, &address, &entry).unwrap();
     }
     assert!(net.mesh.gossip().own_bytes() - before <= MAX_RESERVED_BYTES);
+}
+
+#[test]
+fn one_namespaces_reservations_leave_room_for_anothers() {
+    let mut table = Table::default();
+    let many = (0..400).map(|number| (Ipv4Addr::from_bits(0x0a20_0001 + number), declaration("a", None)));
+    table.replace(B, DEFAULT_RANGE4, "east", many.collect());
+    put(&mut table, A, declaration("shop", None));
+    let (chosen, rest) = table.choose_reservations(table.declared(), DEFAULT_RANGE4);
+    assert!(chosen.iter().any(|(address, _)| *address == ADDRESS) && !rest.is_empty());
+}
+
+#[test]
+fn one_namespaces_declarations_leave_room_for_anothers() {
+    for (name_bytes, expected) in [(20, 4), (253, 2)] {
+        let pod = |namespace: &str, number: u8| Declaration {
+            key: testing::lease(&number.to_string(), number).name,
+            namespace: namespace.to_owned(),
+            name: "p".repeat(name_bytes),
+            addresses: (0..16).map(|last| Ipv4Addr::new(10, 32, number, last)).collect(),
+        };
+        let mut admitted = Vec::new();
+        for new in (0..9).map(|number| pod("greedy", number)) {
+            match check_share(admitted.iter(), &new) {
+                Ok(()) => admitted.push(new),
+                Err(error) => assert_eq!(error, FloatingError::OverShare),
+            }
+        }
+        assert_eq!((admitted.len(), check_share(admitted.iter(), &pod("shop", 9))), (expected, Ok(())));
+    }
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! Writes the allocator's effects to gossip.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use meshwork_api::quota::{Overflow, divide};
 use meshwork_gossip::PublishError;
-use meshwork_gossip::limits::MAX_ORIGIN;
+use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
 use meshwork_ipam::{Effect, FirstEntry, Leases};
 use meshwork_wire::frame;
-use meshwork_wire::record::{FreeSpace, PodKey, Pods, Removals, Ring, Seeds, WitnessSets};
+use meshwork_wire::record::{FreeSpace, PodKey, PodRecord, Pods, Removals, Ring, Seeds, WitnessSets};
 
 use super::RING_TOPIC;
 use crate::membership::{OwnedStore, StoreWriter};
@@ -29,6 +30,9 @@ pub(crate) enum Output {
 pub(crate) struct Publisher {
     /// Pods that wait for room in the gossip quota.
     unpublished: BTreeSet<PodKey>,
+    /// Those among them that have a namespace, and the number of the others.
+    overflows: Vec<Overflow>,
+    without_namespace: usize,
 }
 
 impl OwnedStore for Ring {
@@ -105,29 +109,54 @@ impl Publisher {
 
     /// Publishes waiting pods. Returns whether all fit in the quota.
     pub(crate) fn publish_pods(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, leases: &Leases) -> bool {
-        while let Some(key) = self.unpublished.pop_first() {
-            let Some(lease) = leases.get(&key) else { continue };
-            let has_room = mesh.gossip().own_bytes() <= POD_QUOTA;
-            match if has_room { mesh.put::<Pods>(now, &key, &lease.pod) } else { Err(PublishError::Origin) } {
+        let waiting = std::mem::take(&mut self.unpublished);
+        let mut waiting = Vec::from_iter(waiting.iter().filter_map(|key| Some((key, &leases.get(key)?.pod))));
+        let (mut published, mut refused) = (BTreeMap::<PodKey, PodRecord>::new(), Vec::new());
+        let needed: usize = waiting.iter().map(|(key, pod)| entry_size(key, pod)).sum();
+        if !waiting.is_empty() && mesh.gossip().own_bytes() + needed > POD_QUOTA {
+            published.extend(mesh.gossip().own::<Pods>());
+            let used: usize = published.iter().map(|(key, pod)| entry_size(key, pod)).sum();
+            let mut room = used + POD_QUOTA.saturating_sub(mesh.gossip().own_bytes());
+            // Within a namespace, published pods keep their place.
+            let mut updates = BTreeMap::from_iter(waiting);
+            let mut all = Vec::from_iter(published.iter().map(|(key, pod)| (key, updates.remove(key).unwrap_or(pod))));
+            all.extend(updates);
+            (waiting, refused) = divide(&mut room, all, |(key, pod)| (pod.namespace.as_str(), entry_size(key, pod)));
+            refused.iter().for_each(|(key, _)| mesh.remove::<Pods>(now, key));
+        }
+        for (key, pod) in waiting {
+            match mesh.put::<Pods>(now, key, pod) {
                 Ok(()) => {}
-                Err(PublishError::Origin) => {
-                    self.unpublished.insert(key);
-                    return false;
-                }
+                Err(PublishError::Origin) => refused.push((key, pod)),
                 Err(error @ PublishError::Entry) => {
                     tracing::error!(sandbox = key.sandbox, %error, "failed to publish a pod");
                 }
             }
         }
-        true
+        let message = "other nodes do not know it for DNS and network policy, because its namespace has used up its share of \
+                       the node's gossip quota; run fewer pods there, or use shorter names and fewer labels";
+        self.overflows =
+            Overflow::of_node("Pod", refused.iter().map(|(_, pod)| (&*pod.namespace, &*pod.name)), message);
+        self.without_namespace = refused.iter().filter(|(_, pod)| pod.namespace.is_empty()).count();
+        self.unpublished = refused.into_iter().map(|(key, _)| key.clone()).collect();
+        self.unpublished.is_empty()
+    }
+
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        self.overflows.clone()
     }
 
     pub(crate) fn fault(&self) -> Option<String> {
-        (!self.unpublished.is_empty()).then(|| {
-            let pods = counted(self.unpublished.len(), "pod");
+        (self.without_namespace > 0).then(|| {
+            let pods = counted(self.without_namespace, "pod");
             format!("cannot publish {pods}: this node's gossip quota is full; run fewer pods here or use fewer labels")
         })
     }
+}
+
+/// The bytes that a pod's entry takes in gossip.
+pub(crate) fn entry_size(key: &PodKey, value: &impl serde::Serialize) -> usize {
+    frame::encode(key).len() + frame::encode(value).len() + ENTRY_OVERHEAD
 }
 
 #[cfg(test)]
@@ -149,5 +178,23 @@ mod tests {
         publisher.apply(now, mesh, Effect::WithdrawPod(lease("100", 100).name));
         publisher.publish_pods(now, mesh, &leases);
         assert!(mesh.gossip().get::<Pods>(mesh.me(), &waiting.unwrap()).is_some() && publisher.fault().is_none());
+    }
+
+    #[test]
+    fn one_namespaces_pods_do_not_displace_anothers() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let (mesh, mut publisher, mut leases) = (&mut mesh.writer(), Publisher::default(), Leases::default());
+        for (number, namespace) in (1..=250).map(|number| (number, "greedy")).chain([(251, "shop")]) {
+            let mut lease = lease(&number.to_string(), number);
+            (lease.pod.namespace, lease.pod.name) = (namespace.to_owned(), format!("{number:0253}"));
+            leases.insert(lease.clone());
+            publisher.apply(now, mesh, Effect::PublishPod(lease.name, lease.pod));
+            publisher.publish_pods(now, mesh, &leases);
+        }
+        assert!(mesh.gossip().own::<Pods>().any(|(_, pod)| pod.namespace == "shop"));
+        assert!((POD_QUOTA - 400..=POD_QUOTA).contains(&mesh.gossip().own_bytes()));
+        let overflows = publisher.overflows();
+        assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "greedy"));
+        assert_eq!(publisher.fault(), None);
     }
 }

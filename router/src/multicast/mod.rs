@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use meshwork_api::model::{API_VERSION, Group, GroupSender, Multicast};
+use meshwork_api::quota::Overflow;
 use meshwork_ipam::Leases;
 use meshwork_multicast::{Interest, Snooper};
 use meshwork_tunnel::{BROADCAST, HOST, Listeners, MulticastTable, SenderTraffic, Verdicts};
@@ -32,6 +33,7 @@ pub(crate) struct Subscriptions {
     index_cache: BTreeMap<String, u32>,
     remote: BTreeMap<PeerId, BTreeMap<IpAddr, Interest>>,
     published: Published,
+    overflows: Vec<Overflow>,
     verdicts: Option<Arc<Verdicts>>,
     table_dirty: bool,
     links_dirty: bool,
@@ -42,6 +44,8 @@ struct Link {
     name: String,
     /// `None` for the host.
     pod: Option<PodKey>,
+    /// The pod's namespace and name.
+    owner: (String, String),
     sources: BTreeSet<IpAddr>,
 }
 
@@ -105,13 +109,21 @@ impl Subscriptions {
         for (name, addresses) in pods.linked(view) {
             let Some(index) = cached.get(&name).copied().or_else(|| index_of(&name)) else { continue };
             self.index_cache.insert(name.clone(), index);
-            links.insert(
-                index,
-                Link { pod: pods.lease_of(&name).cloned(), name, sources: BTreeSet::from_iter(addresses) },
-            );
+            let pod = pods.lease_of(&name).cloned();
+            let lease = pod.as_ref().and_then(|key| view.leases.get(key));
+            let owner = lease.map(|lease| (lease.pod.namespace.clone(), lease.pod.name.clone())).unwrap_or_default();
+            links.insert(index, Link { pod, owner, name, sources: BTreeSet::from_iter(addresses) });
         }
         if let Some(host) = host {
-            links.insert(HOST, Link { name: String::new(), pod: None, sources: host.iter().copied().collect() });
+            links.insert(
+                HOST,
+                Link {
+                    name: String::new(),
+                    pod: None,
+                    owner: Default::default(),
+                    sources: host.iter().copied().collect(),
+                },
+            );
         }
         let changed = std::mem::replace(&mut self.links, links) != self.links;
         self.table_dirty |= changed;
@@ -127,7 +139,13 @@ impl Subscriptions {
             return None;
         }
         let local = self.local();
-        for (group, interest) in self.published.update(&within_quota(&local), now) {
+        let selected = within_quota(&local, |link| self.owner(link).0);
+        let refused =
+            local.iter().filter(|(group, _)| !selected.contains_key(*group)).flat_map(|(_, links)| links.keys());
+        let message = "some of its multicast groups get no traffic from other nodes, because its namespace has used up its \
+                       share of the groups that the node announces; join fewer groups";
+        self.overflows = Overflow::of_node("Pod", refused.map(|link| self.owner(*link)), message);
+        for (group, interest) in self.published.update(&selected, now) {
             match interest.map(|interest| mesh.put::<Groups>(now, &group, &record(&interest))) {
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::warn!(%group, %error, "failed to publish a multicast subscription"),
@@ -157,6 +175,14 @@ impl Subscriptions {
             .filter(|(index, _)| **index != HOST)
             .map(|(index, link)| (*index, link.name.clone()))
             .collect()
+    }
+
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        self.overflows.clone()
+    }
+
+    fn owner(&self, link: u32) -> (&str, &str) {
+        self.links.get(&link).map(|link| (link.owner.0.as_str(), link.owner.1.as_str())).unwrap_or_default()
     }
 
     /// Local subscriptions by group and link.
@@ -211,7 +237,7 @@ impl Subscriptions {
             groups: groups.into_values().collect(),
             drops: drops.into_iter().map(|(reason, count)| (reason.to_owned(), count)).collect(),
             refused: self.snooper.refused().filter_map(|(link, count)| Some((name(&link)?, count))).collect(),
-            untold: local.len() - within_quota(&local).len(),
+            untold: local.len() - within_quota(&local, |link| self.owner(link).0).len(),
         }
     }
 }

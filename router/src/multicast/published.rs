@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use meshwork_api::quota::fair_order;
 use meshwork_multicast::Interest;
 use meshwork_wire::record::GroupRecord;
 
@@ -62,29 +63,36 @@ impl Published {
     }
 }
 
-/// Selects the groups that fit the quota, round-robin over the pods' links.
-pub(super) fn within_quota(wanted: &BTreeMap<IpAddr, BTreeMap<u32, Interest>>) -> BTreeMap<IpAddr, Interest> {
+/// Selects the groups that fit the quota, round-robin over the namespaces and over the pods' links in each.
+pub(super) fn within_quota<'a>(
+    wanted: &BTreeMap<IpAddr, BTreeMap<u32, Interest>>,
+    namespace_of: impl Fn(u32) -> &'a str,
+) -> BTreeMap<IpAddr, Interest> {
     let mut ranks = BTreeMap::<u32, usize>::new();
-    let mut by_rank: Vec<(usize, IpAddr)> = Vec::with_capacity(wanted.len());
+    let mut by_rank = Vec::with_capacity(wanted.len());
     for (group, links) in wanted {
-        let next = links.keys().map(|link| {
+        let Some(interest) = links.values().cloned().reduce(Interest::or) else { continue };
+        let interest = if source_count(&interest) > MAX_SOURCES { Interest::All } else { interest };
+        let mut by_namespace = BTreeMap::<&str, usize>::new();
+        for link in links.keys() {
             let rank = ranks.entry(*link).or_default();
             *rank += 1;
-            *rank
-        });
-        by_rank.extend(next.min().map(|rank| (rank, *group)));
+            let best = by_namespace.entry(namespace_of(*link)).or_insert(*rank);
+            *best = (*best).min(*rank);
+        }
+        by_rank.extend(by_namespace.into_iter().map(|(namespace, rank)| (rank, namespace, *group, interest.clone())));
     }
-    by_rank.sort_unstable();
-    let mut used = 0;
-    let summed = by_rank.into_iter().filter_map(|(_, group)| {
-        let interest = wanted.get(&group)?.values().cloned().reduce(Interest::or)?;
-        Some((group, if source_count(&interest) > MAX_SOURCES { Interest::All } else { interest }))
-    });
-    let fits = |(_, interest): &(IpAddr, Interest)| {
-        used += GROUP + SOURCE * source_count(interest);
-        used <= QUOTA
-    };
-    summed.take_while(fits).collect()
+    by_rank.sort_by_key(|(rank, ..)| *rank);
+    let cost = |interest: &Interest| GROUP + SOURCE * source_count(interest);
+    let (mut selected, mut room) = (BTreeMap::new(), QUOTA);
+    // Several namespaces may want a group, which takes its room only once.
+    for (.., group, interest) in fair_order(by_rank, |(_, namespace, _, interest)| (*namespace, cost(interest))) {
+        let bytes = cost(&interest);
+        if bytes <= room && selected.insert(group, interest).is_none() {
+            room -= bytes;
+        }
+    }
+    selected
 }
 
 fn source_count(interest: &Interest) -> usize {
@@ -114,10 +122,19 @@ mod tests {
         };
         (0..5000).for_each(|number| join(1, 0xef00_0000 + number, from(&[1, 2, 3])));
         (0..10).for_each(|number| join(2, 0xefff_0000 + number, from(&[1, 2])));
-        let published = within_quota(&wanted);
+        let published = within_quota(&wanted, |_| "");
         assert!((250..=QUOTA / GROUP).contains(&published.len()), "{}", published.len());
         assert_eq!(published.range(IpAddr::from([239, 255, 0, 0])..).count(), 10);
         assert_eq!(published.values().filter(|interest| **interest == Interest::All).count(), published.len() - 10);
+    }
+
+    #[test]
+    fn a_namespace_with_many_pods_does_not_displace_anothers_groups() {
+        let joins =
+            (0..=100_u32).flat_map(|link| (0..100).map(move |number| (link, 0xef00_0000 + link * 256 + number)));
+        let wanted = joins.map(|(link, group)| (IpAddr::from(group.to_be_bytes()), [(link, Interest::All)].into()));
+        let published = within_quota(&wanted.collect(), |link| if link == 100 { "shop" } else { "greedy" });
+        assert_eq!((published.range(IpAddr::from([239, 0, 100, 0])..).count(), published.len()), (100, QUOTA / GROUP));
     }
 
     #[test]

@@ -500,6 +500,7 @@ impl Node {
         let Some(dns) = &self.io.dns else { return };
         let (view, internal) = (self.io.allocator.view(), Some(meshwork_api::dns::INTERNAL_NETWORK));
         dns.set_local_only(self.pods.special(&view, |lease| lease.origin.network.as_deref() == internal));
+        crate::dns::set_pods(dns, &view.leases);
     }
 
     /// Reads where peers see this node.

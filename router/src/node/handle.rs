@@ -155,6 +155,7 @@ impl NodeHandle {
         fn readiness() -> (model::Status, bool) =
             (node.status(), node.blocks_rollout() || node.health.service_proxy.blocks_rollout);
         fn warnings() -> Vec<String> = node.warnings();
+        fn overflows() -> Vec<meshwork_api::quota::Overflow> = node.overflows();
         fn service_proxy() -> Option<ProxySummary> = node.health.service_proxy.summary.clone();
         fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
             (node.status(), node.paths_report(), node.names_counted(), node.work());

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use meshwork_api::event::Event;
 use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerState};
+use meshwork_api::quota::Overflow;
 use meshwork_api::vpc::VpcRoutes;
 use meshwork_wire::record::Encryption;
 
@@ -81,9 +82,17 @@ impl Node {
         let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(membership::faults::warnings(&self.mesh))
-            .chain(self.health.service_proxy.warnings.iter().cloned())
             .chain(self.subnets.warnings(&self.mesh))
+            .chain(Overflow::warnings(&self.overflows()))
             .collect()
+    }
+
+    /// Objects beyond their namespace's share of a quota. They are not faults, or any tenant could make the node unhealthy.
+    pub(super) fn overflows(&self) -> Vec<Overflow> {
+        let of_pods = [self.publisher.overflows(), self.labels.overflows(), self.subscriptions.overflows()];
+        let of_services = [self.exports.overflows(), self.registry.overflows(), self.health.overflows()];
+        let of_dns = self.io.dns.as_deref().map(meshwork_dns::Dns::overflows).unwrap_or_default();
+        [of_pods.concat(), of_dns, self.floating.overflows(Instant::now()), of_services.concat()].concat()
     }
 
     /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.

@@ -6,6 +6,7 @@ use meshwork_api::event::EventKind;
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
 use meshwork_api::model::Bgp;
+use meshwork_api::quota::Overflow;
 use meshwork_api::service_proxy::ProxySummary;
 
 use super::log::{EventLog, truncated};
@@ -27,7 +28,7 @@ pub(crate) enum Measurement {
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
     DiskFault(Option<String>),
-    Bgp(Arc<Bgp>),
+    Bgp(Arc<Bgp>, Vec<Overflow>),
     ServiceProxy(ProxyHealth),
 }
 
@@ -36,7 +37,7 @@ pub(crate) enum Measurement {
 pub(crate) struct ProxyHealth {
     pub(crate) summary: Option<ProxySummary>,
     pub(crate) faults: Vec<String>,
-    pub(crate) warnings: Vec<String>,
+    pub(crate) overflows: Vec<Overflow>,
     pub(crate) blocks_rollout: bool,
 }
 
@@ -50,6 +51,7 @@ pub(crate) struct Health {
     disk_fault: Option<String>,
     pub(crate) service_proxy: ProxyHealth,
     bgp: Arc<Bgp>,
+    bgp_overflows: Vec<Overflow>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_reasons: Option<Vec<String>>,
@@ -65,7 +67,7 @@ impl Health {
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
             Measurement::DiskFault(fault) => self.disk_fault = fault,
             Measurement::ServiceProxy(health) => self.service_proxy = health,
-            Measurement::Bgp(report) => self.bgp = report,
+            Measurement::Bgp(report, overflows) => (self.bgp, self.bgp_overflows) = (report, overflows),
         }
     }
 
@@ -73,6 +75,10 @@ impl Health {
         let failed = self.steps.iter().filter(|step| !step.good).map(|step| &step.found);
         let checks = failed.chain(&self.blocked_port).chain(&self.egress_fault).chain(&self.controller_fault);
         self.disk_fault.iter().chain(checks).chain(&self.bgp.problems).chain(&self.service_proxy.faults).cloned()
+    }
+
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        [&self.service_proxy.overflows[..], &self.bgp_overflows].concat()
     }
 
     pub(crate) fn bgp(&self) -> Arc<Bgp> {

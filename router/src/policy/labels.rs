@@ -9,12 +9,14 @@ use std::time::Instant;
 
 use meshwork_api::model::API_VERSION;
 use meshwork_api::policy::{KnownLabels, LabelExchange, NodeLabels, SharedLabels};
+use meshwork_api::quota::{Overflow, divide};
 use meshwork_gossip::limits::MAX_ORIGIN;
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest, LabelRequests, PodLabels};
 use meshwork_wire::record::PodKey;
 
+use crate::ipam::publisher::entry_size;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 use crate::throttle::Throttle;
@@ -32,7 +34,9 @@ pub(crate) struct Labels {
     requests_dirty: bool,
     pods_dirty: bool,
     throttle: Throttle,
+    /// The number of pods without a namespace whose labels do not fit, and those with one.
     unpublished: usize,
+    overflows: Vec<Overflow>,
 }
 
 impl OwnedStore for LabelRequests {
@@ -45,8 +49,8 @@ impl OwnedStore for PodLabels {
 
 impl Labels {
     pub(crate) fn new(now: Instant) -> Self {
-        let ((local, requests, requested), throttle) = (Default::default(), Throttle::new(now));
-        Self { local, requests, requested, requests_dirty: true, pods_dirty: true, throttle, unpublished: 0 }
+        let ((local, requests, requested, overflows), throttle) = (Default::default(), Throttle::new(now));
+        Self { local, requests, requested, requests_dirty: true, pods_dirty: true, throttle, unpublished: 0, overflows }
     }
 
     /// A peer's request, cluster or state changed.
@@ -95,25 +99,42 @@ impl Labels {
             changed = before != self.requested;
         }
         if std::mem::take(&mut self.pods_dirty) || changed {
-            self.publish(now, mesh, self.answers(leases, has_controller));
+            self.publish(now, mesh, leases, self.answers(leases, has_controller));
         }
         changed
     }
 
-    fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, answers: BTreeMap<PodKey, LabelRecord>) {
+    fn publish(
+        &mut self,
+        now: Instant,
+        mesh: &mut StoreWriter<'_, Self>,
+        leases: &Leases,
+        answers: BTreeMap<PodKey, LabelRecord>,
+    ) {
         let before = mesh.gossip().own::<LabelRequests>().next().map(|((), request)| request).unwrap_or_default();
         self.publish_keys(now, mesh, before.told.common(&self.requested));
         let gone = mesh.gossip().own::<PodLabels>().map(|(pod, _)| pod).filter(|pod| !answers.contains_key(pod));
         for pod in gone.collect::<Vec<_>>() {
             mesh.remove::<PodLabels>(now, &pod);
         }
-        self.unpublished = 0;
-        for (pod, labels) in answers {
-            if mesh.gossip().own_bytes() > LABEL_QUOTA || mesh.put::<PodLabels>(now, &pod, &labels).is_err() {
-                mesh.remove::<PodLabels>(now, &pod);
-                self.unpublished += 1;
+        let used: usize = mesh.gossip().own::<PodLabels>().map(|(pod, labels)| entry_size(&pod, &labels)).sum();
+        let mut room = (LABEL_QUOTA + used).saturating_sub(mesh.gossip().own_bytes());
+        let answers = answers.iter().filter_map(|(key, labels)| Some((leases.get(key)?, labels)));
+        let (granted, mut refused) = divide(&mut room, answers, |(lease, labels)| {
+            (lease.pod.namespace.as_str(), entry_size(&lease.name, labels))
+        });
+        refused.iter().for_each(|(lease, _)| mesh.remove::<PodLabels>(now, &lease.name));
+        for (lease, labels) in granted {
+            if mesh.put::<PodLabels>(now, &lease.name, labels).is_err() {
+                mesh.remove::<PodLabels>(now, &lease.name);
+                refused.push((lease, labels));
             }
         }
+        let pods = refused.iter().map(|(lease, _)| (lease.pod.namespace.as_str(), lease.pod.name.as_str()));
+        let message = "policies in other clusters do not match its labels, because its namespace has used up its share of the \
+                       node's gossip quota; run fewer pods there";
+        self.unpublished = pods.clone().filter(|(namespace, _)| namespace.is_empty()).count();
+        self.overflows = Overflow::of_node("Pod", pods, message);
         self.publish_keys(now, mesh, self.requested.clone());
     }
 
@@ -174,6 +195,10 @@ impl Labels {
         mesh.gossip().entries_of::<PodLabels>(node).map(|(pod, labels)| (pod, known(labels))).collect()
     }
 
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        self.overflows.clone()
+    }
+
     pub(crate) fn fault(&self) -> Option<String> {
         (self.unpublished > 0).then(|| {
             format!(
@@ -213,5 +238,25 @@ mod tests {
         }
         assert!(labels.update(net.now, &mut net.mesh.writer(), &view(&[&pod]).leases, false));
         assert!(net.mesh.gossip().get::<PodLabels>(net.mesh.me(), &pod.name).unwrap().pod.keys().eq(["app"]));
+    }
+
+    #[test]
+    fn one_namespaces_labels_do_not_displace_anothers() {
+        let mut net = Fixture::new(&["--cluster", "a"]);
+        let (mut labels, peer) = (Labels::new(net.now), net.join(2, &["--cluster", "b"]));
+        let asked = LabelKeys { pods: ["app".to_owned()].into(), ..LabelKeys::default() };
+        net.publish::<LabelRequests>(peer, &(), &LabelRequest { asked, ..LabelRequest::default() });
+        labels.peer_changed(&net.mesh, peer);
+        let pods = Vec::from_iter((100..=200).map(|number| {
+            let mut pod = lease(&number.to_string(), number);
+            pod.pod.namespace = if number == 200 { "shop" } else { "greedy" }.to_owned();
+            pod.pod.labels = [("app".into(), "x".repeat(500))].into();
+            pod
+        }));
+        labels.update(net.now, &mut net.mesh.writer(), &view(&Vec::from_iter(&pods)).leases, false);
+        assert!(net.mesh.gossip().get::<PodLabels>(net.mesh.me(), &pods[100].name).is_some());
+        let overflows = labels.overflows();
+        assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "greedy"));
+        assert_eq!(labels.fault(), None);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::{ObjectKey, WatchEvent};
 use serde::{Deserialize, Serialize};
 
@@ -251,8 +252,8 @@ impl Catalog {
     }
 
     /// Services that lack frontends. They are not faults, or any tenant could make every node unhealthy.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        self.quota.warnings()
+    pub(super) fn overflows(&self) -> Vec<Overflow> {
+        self.quota.overflows()
     }
 
     pub(super) fn fault(&self) -> Option<String> {

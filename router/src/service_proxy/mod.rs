@@ -234,7 +234,7 @@ async fn report(shared: Arc<Shared>, node: NodeHandle) {
 
 fn health(shared: &Shared) -> ProxyHealth {
     let (watches, catalog_fault) = (shared.monitor.health(), lock(&shared.catalog).fault());
-    let warnings = lock(&shared.catalog).warnings();
+    let overflows = lock(&shared.catalog).overflows();
     let status = lock(&shared.status);
     let waiting =
         (!status.has_rules).then(|| "Services do not work until they have been listed and installed".to_owned());
@@ -249,7 +249,7 @@ fn health(shared: &Shared) -> ProxyHealth {
     ProxyHealth {
         summary: Some(status.summary.clone()),
         faults: faults.map(|fault| format!("service proxy: {fault}")).collect(),
-        warnings: warnings.iter().map(|warning| format!("service proxy: {warning}")).collect(),
+        overflows,
         blocks_rollout: watches.blocks_rollout || !status.summary.synced,
     }
 }

@@ -5,15 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::ObjectKey;
 
 use super::plan::MAX_ELEMENTS;
 
 /// One namespace may use the total divided by this.
 const NAMESPACE_DIVISOR: usize = 4;
-
-/// Namespaces whose overflow is reported.
-const MAX_WARNINGS: usize = 4;
 
 /// What a Service needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,26 +112,22 @@ impl Quota {
         self.reduced.get(key).copied().unwrap_or(MAX_ELEMENTS)
     }
 
-    /// Names one incomplete Service in each of the first namespaces that have any.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let warning = |(name, namespace): (&Option<String>, &Namespace)| {
-            let (first, label) =
-                (ObjectKey { namespace: name.clone(), name: String::new() }, name.as_deref().unwrap_or_default());
-            if let Some((key, _)) = self.reduced.range(first..).next().filter(|(key, _)| key.namespace == *name) {
-                return Some(format!(
-                    "the Services of namespace {label} need more than its {} map elements, so the newest, such as {}, work only \
-                     in part or not at all; give them fewer addresses and ports, or raise --service-proxy-max-elements",
-                    self.share, key.name
-                ));
-            }
-            (namespace.oversized > 0).then_some(())?;
-            let (service, _) = namespace.services.iter().find(|(_, demand)| demand.elements > MAX_ELEMENTS)?;
-            Some(format!(
-                "Service {label}/{service} needs more than {MAX_ELEMENTS} map elements, so some of its addresses and ports do \
-                 not work; give it fewer of them"
-            ))
-        };
-        self.namespaces.iter().filter_map(warning).take(MAX_WARNINGS).collect()
+    /// The incomplete Services.
+    pub(super) fn overflows(&self) -> Vec<Overflow> {
+        let reduced = self.reduced.keys().map(|key| (key.namespace.as_deref().unwrap_or_default(), key.name.as_str()));
+        let over_share = "the service proxy serves it only in part or not at all, because its namespace has used up its share \
+                          of the map elements; use fewer addresses and ports, or raise --service-proxy-max-elements";
+        let namespaces = self.namespaces.iter().filter(|(_, namespace)| namespace.oversized > 0);
+        let oversized = namespaces.flat_map(|(name, namespace)| {
+            let services = namespace.services.iter().filter(|(_, demand)| demand.elements > MAX_ELEMENTS);
+            services.map(move |(service, _)| (name.as_deref().unwrap_or_default(), service.as_str()))
+        });
+        let too_large = format!(
+            "the service proxy serves it only in part, because it needs more than {MAX_ELEMENTS} map elements; give it fewer \
+             addresses and ports"
+        );
+        [Overflow::of_cluster("Service", reduced, over_share), Overflow::of_cluster("Service", oversized, &too_large)]
+            .concat()
     }
 }
 
@@ -168,7 +162,7 @@ mod tests {
             }
             prop_assert!(usage.values().map(|(_, granted)| granted).sum::<usize>() <= 1000);
             prop_assert!(usage.values().all(|(wanted, granted)| *granted <= 250 && (*wanted > 1000 / 8 || granted == wanted)));
-            prop_assert_eq!(quota.warnings().is_empty(), usage.values().all(|(wanted, granted)| granted == wanted));
+            prop_assert_eq!(quota.overflows().is_empty(), usage.values().all(|(wanted, granted)| granted == wanted));
         }
     }
 }

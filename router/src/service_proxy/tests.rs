@@ -147,10 +147,12 @@ fn an_oversized_service_keeps_its_cluster_ip_and_is_reported() {
     catalog.on_service(put(service(1, json!({ "externalIPs": addresses }))));
     catalog.on_slice(put(slice("a", 1, 1, vec![json!({}); 250])));
     assert!(catalog.take_changes().unwrap().frontends.len() < 2000);
-    assert!(catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.warnings()[0].contains("map elements"));
+    assert!(
+        catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.overflows()[0].message.contains("map elements")
+    );
     catalog.on_slice(gone("a"));
     assert_eq!(catalog.take_changes().unwrap().frontends.len(), 2002);
-    assert_eq!((catalog.fault(), catalog.warnings()), (None, Vec::new()));
+    assert_eq!((catalog.fault(), catalog.overflows()), (None, Vec::new()));
 }
 
 /// A Service of a tenant that asks for 250,000 elements, with one endpoint slice.
@@ -188,8 +190,8 @@ fn tenants_are_limited_and_cannot_displace_a_smaller_namespace() {
     assert!(["10.96.0.9:80", "192.0.2.1:30009", "100.1.1.247:80", "100.9.1.247:80"].into_iter().all(is_served));
     assert_eq!(catalog.fault(), None, "a tenant cannot make the node unhealthy");
     assert!(
-        catalog.warnings()[0].contains("namespace t1")
-            && catalog.warnings()[0].contains("--service-proxy-max-elements")
+        catalog.overflows()[0].namespace == "t1"
+            && catalog.overflows()[0].message.contains("--service-proxy-max-elements")
     );
 }
 

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use meshwork_api::connectivity::TEST_NAMESPACE;
+use meshwork_api::quota::{Overflow, divide};
 use meshwork_gossip::PublishError;
 use meshwork_state::ExportedService;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Services as ServicesStore};
 
-use super::{SERVICE_QUOTA, combined, has_room, is_label, published_size};
+use super::{SERVICE_QUOTA, combined, is_label, published_size};
 use crate::ipam::allocator::View;
 use crate::membership::{OwnedStore, StoreWriter};
 
@@ -46,7 +47,7 @@ pub(crate) struct Exports {
     by_source: BTreeMap<String, Vec<ExportedService>>,
     /// What an endpoint without addresses stands for: the node's overlay addresses while the host is exposed.
     host: Vec<IpAddr>,
-    is_over_quota: bool,
+    overflows: Vec<Overflow>,
 }
 
 impl OwnedStore for ServicesStore {
@@ -55,7 +56,12 @@ impl OwnedStore for ServicesStore {
 
 impl Exports {
     pub(crate) fn new(restored: BTreeMap<String, Vec<ExportedService>>) -> Self {
-        Self { by_source: restored, host: Vec::new(), is_over_quota: false }
+        Self { by_source: restored, host: Vec::new(), overflows: Vec::new() }
+    }
+
+    /// The exports that are not published.
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        self.overflows.clone()
     }
 
     pub(crate) fn of(&self, source: &str) -> Vec<ExportedService> {
@@ -154,11 +160,12 @@ impl Exports {
             let wanted = wanted.iter().chain(&excess).map(|(key, record)| published_size(key, record)).sum();
             return Err(ExportError::TooMany { wanted });
         }
-        if let Some(first) = excess.keys().next().filter(|_| !self.is_over_quota) {
-            let (count, first) = (excess.len(), format!("{}/{}", first.namespace, first.name));
-            tracing::warn!(count, first, "some services are not published: the limit is {SERVICE_QUOTA} bytes");
-        }
-        self.is_over_quota = !excess.is_empty();
+        let excess = excess.keys().filter(|key| key.namespace != TEST_NAMESPACE);
+        let message = format!(
+            "not exported from a node, because its namespace has used up its share of the node's {SERVICE_QUOTA} bytes for \
+             exports; export fewer Services, ports or endpoints"
+        );
+        self.overflows = Overflow::of_node("Service", excess.map(|key| (&*key.namespace, &*key.name)), &message);
         let published: Vec<ServiceKey> = mesh.gossip().own::<ServicesStore>().map(|(key, _)| key).collect();
         for key in published.iter().filter(|key| !wanted.contains_key(*key)) {
             mesh.remove::<ServicesStore>(now, key);
@@ -171,17 +178,24 @@ fn local_addresses(view: &View) -> BTreeSet<IpAddr> {
     view.leases.values().flat_map(|lease| view.usable(lease)).collect()
 }
 
-/// Splits services into those within the quota and the rest. The operator's come first. Those without local endpoints come
-/// late, because only their names would be missing. A connectivity test displaces nothing.
+/// Splits services into those within the quota and the rest. The operator's come first, namespaces share what is left, and a
+/// connectivity test displaces nothing. Within a namespace the oldest come first, and those without local endpoints last,
+/// because only their names would be missing.
 fn fitting(
     mut wanted: Vec<ExportedService>,
     manual: &BTreeSet<&ServiceKey>,
 ) -> (BTreeMap<ServiceKey, ServiceRecord>, BTreeMap<ServiceKey, ServiceRecord>) {
-    wanted.sort_by_cached_key(|(key, record)| {
-        (key.namespace == TEST_NAMESPACE, !manual.contains(key), record.endpoints.is_empty(), key.clone())
-    });
-    let mut room = SERVICE_QUOTA;
-    wanted.into_iter().partition(|(key, record)| has_room(&mut room, key, record))
+    wanted.sort_by_key(|(_, record)| (record.endpoints.is_empty(), record.since_s));
+    let (tests, rest): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|(key, _)| key.namespace == TEST_NAMESPACE);
+    let (operators, tenants): (Vec<_>, Vec<_>) = rest.into_iter().partition(|(key, _)| manual.contains(key));
+    let (mut room, mut within, mut excess) = (SERVICE_QUOTA, BTreeMap::new(), BTreeMap::new());
+    for services in [operators, tenants, tests] {
+        let (granted, refused) =
+            divide(&mut room, services, |(key, record)| (key.namespace.as_str(), published_size(key, record)));
+        within.extend(granted);
+        excess.extend(refused);
+    }
+    (within, excess)
 }
 
 /// Keeps the endpoints at `held` addresses. A Kubernetes service stays without endpoints until the cluster withdraws it.
@@ -230,6 +244,22 @@ mod tests {
         assert!(matches!(replace(HOST, &many), Err(ExportError::TooMany { .. })));
         assert_eq!(exports.of(HOST), web);
         assert_eq!(published(mesh.gossip()), web);
+    }
+
+    #[test]
+    fn one_namespaces_exports_do_not_displace_anothers() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
+        let (key, record) = service("web", Some(2));
+        let web = (ServiceKey { namespace: "shop".to_owned(), ..key }, ServiceRecord { since_s: 9, ..record });
+        let many: Vec<_> =
+            (0..1000).map(|number| service(&format!("a{number}"), Some(2))).chain([web.clone()]).collect();
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many).unwrap();
+        assert!(published(mesh.gossip()).contains(&web));
+        let overflows = exports.overflows();
+        assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "default"));
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &[web]).unwrap();
+        assert_eq!(exports.overflows(), []);
     }
 
     #[test]

@@ -5,7 +5,8 @@
 //! nodes. Dead nodes are left out. Equal names in two clusters are one service (KEP-1645). In a conflict the local
 //! cluster wins, then the older export; ages are self-reported, so they never override the local cluster.
 //!
-//! Exports are untrusted: [`sanitize`] validates them, and all sizes are bounded, with priority for the local cluster.
+//! Exports are untrusted: [`sanitize`] validates them, and all sizes are bounded, with priority for the local cluster
+//! and equal shares for namespaces.
 
 pub mod addresses;
 pub(crate) mod exports;
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 
+use meshwork_api::quota::{divide, fair_order};
 use meshwork_dns::zones::mesh::Reach;
 use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
 use meshwork_wire::service::{MAX_LABEL_LEN, ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
@@ -27,7 +29,7 @@ use self::ports::{MergedPorts, rearranged};
 
 pub use crate::compat::services::*;
 
-/// More than the largest clusters export. The local cluster's services are kept first, then the oldest.
+/// More than the largest clusters export. The local cluster's services are kept first, then each namespace's oldest.
 pub const MAX_SERVICES: usize = 4096;
 
 /// Bytes of a node's gossip quota for services. About 150 fit, leaving room for pods and the ring.
@@ -224,6 +226,11 @@ impl Directory {
     /// Builds the directory for a node of `cluster`.
     #[must_use]
     pub fn new(cluster: &str, providers: &[Provider]) -> Self {
+        Self::with_excess(cluster, providers).0
+    }
+
+    /// Also returns the services beyond [`MAX_SERVICES`].
+    fn with_excess<'a>(cluster: &str, providers: &'a [Provider]) -> (Self, Vec<&'a ServiceKey>) {
         let mut exports = BTreeMap::<&ServiceKey, Vec<Export<'_>>>::new();
         for provider in providers {
             provider.services.iter().for_each(|(key, record)| exports.entry(key).or_default().push((provider, record)));
@@ -231,29 +238,51 @@ impl Directory {
         let first = |exports: &[Export<'_>]| exports.iter().map(|export| rank(cluster, export)).min();
         let mut by_rank: Vec<_> = exports.into_iter().map(|(key, exports)| (first(&exports), key, exports)).collect();
         by_rank.sort_by_key(|(rank, key, _)| (*rank, *key));
-        by_rank.truncate(MAX_SERVICES);
+        let (local, remote): (Vec<_>, Vec<_>) =
+            by_rank.into_iter().partition(|(rank, ..)| rank.is_some_and(|(is_remote, _)| !is_remote));
+        let (mut room, mut by_rank, mut excess) = (MAX_SERVICES, Vec::new(), Vec::new());
+        for services in [local, remote] {
+            let (granted, refused) = divide(&mut room, services, |(_, key, _)| (key.namespace.as_str(), 1));
+            by_rank.extend(granted);
+            excess.extend(refused.into_iter().map(|(_, key, _)| key));
+        }
+        // The order decides which service keeps a VIP in a collision.
+        by_rank.sort_by_key(|(rank, key, _)| (*rank, *key));
         let mut virtual_addresses = addresses::Plan::default();
         let services = by_rank.into_iter().map(|(_, key, exports)| {
             let mut service = Service::new(cluster, exports);
             service.take_addresses(key, &mut virtual_addresses);
             (key.clone(), service)
         });
-        Self { services: services.collect() }
+        (Self { services: services.collect() }, excess)
     }
 
     /// Builds the NAT table for a node of `cluster`, whose services have priority.
     #[must_use]
     pub fn frontends(&self, cluster: &str, node: PeerId) -> Frontends {
-        let mut services: Vec<&Service> = self.services.values().collect();
-        services.sort_by_key(|service| !service.clusters.contains_key(cluster));
-        let (mut frontends, mut translated) = (Frontends::default(), 0);
+        self.frontends_with_excess(cluster, node).0
+    }
+
+    /// Also returns the services that lack backends because of the limits on NAT entries.
+    fn frontends_with_excess(&self, cluster: &str, node: PeerId) -> (Frontends, BTreeSet<&ServiceKey>) {
+        let (local, remote): (Vec<_>, Vec<_>) =
+            self.services.iter().partition(|(_, service)| service.clusters.contains_key(cluster));
+        let services = [local, remote].into_iter().flat_map(|services| {
+            fair_order(services, |(key, service)| (key.namespace.as_str(), service.max_entries()))
+        });
+        let (mut frontends, mut translated, mut excess) = (Frontends::default(), 0, BTreeSet::new());
         let mut of_members = BTreeMap::<PeerId, usize>::new();
-        for (frontend, mut answering) in services.into_iter().flat_map(|service| service.frontends(node)) {
+        let all = services.flat_map(|(key, service)| service.frontends(node).map(move |frontend| (key, frontend)));
+        for (key, (frontend, mut answering)) in all {
+            let wanted = answering.len();
             answering.retain(|(_, endpoint)| {
                 let of_member = of_members.entry(endpoint.peer).or_default();
                 *of_member += 1;
                 *of_member <= MAX_TRANSLATED_OF_MEMBER
             });
+            if answering.len() < wanted || translated + wanted > MAX_TRANSLATED {
+                excess.insert(key);
+            }
             if answering.is_empty() || translated + answering.len() > MAX_TRANSLATED {
                 frontends.has_unanswered = true;
                 continue;
@@ -263,7 +292,7 @@ impl Directory {
             frontends.silent.extend(silent.map(|(to, _)| *to));
             frontends.answering.insert(frontend, answering.into_iter().map(|(to, _)| to).collect());
         }
-        frontends
+        (frontends, excess)
     }
 }
 
@@ -307,6 +336,12 @@ impl Service {
         let mut endpoints: Vec<Endpoint> = endpoints.into_iter().map(|(_, endpoint)| endpoint).collect();
         endpoints.iter_mut().for_each(|endpoint| endpoint.ports.resize(ports.len(), 0));
         Self { is_headless, ports, addresses: Vec::new(), clusters, endpoints, conflicts }
+    }
+
+    /// An upper bound on its NAT entries.
+    fn max_entries(&self) -> usize {
+        let addresses = self.addresses.len() + self.clusters.values().map(Vec::len).sum::<usize>();
+        addresses * self.ports.len() * self.endpoints.len().min(MAX_BACKENDS)
     }
 
     /// The frontends on a node, with their backends.

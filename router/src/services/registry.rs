@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::API_VERSION;
+use meshwork_api::quota::Overflow;
 use meshwork_api::service::{Services as ServicesModel, SharedEndpoint, SharedPort, SharedService};
 use meshwork_dns::zones::mesh::Reach;
 use meshwork_dns::zones::services as names;
@@ -41,15 +42,26 @@ pub(crate) struct Registry {
     throttle: Throttle,
     directory: Directory,
     frontends: Option<Arc<Frontends>>,
+    overflows: Vec<Overflow>,
     /// `None` once the initial sync is over.
     sync_deadline: Option<Instant>,
 }
 
 impl Registry {
     pub(crate) fn new(now: Instant) -> Self {
-        let (exports, reach, directory) = Default::default();
+        let (exports, reach, directory, overflows) = Default::default();
         let (throttle, sync_deadline) = (Throttle::new(now), Some(now + INITIAL_SYNC_TIMEOUT));
-        Self { exports, reach, reach_at: now, is_dirty: true, throttle, directory, frontends: None, sync_deadline }
+        Self {
+            exports,
+            reach,
+            reach_at: now,
+            is_dirty: true,
+            throttle,
+            directory,
+            frontends: None,
+            overflows,
+            sync_deadline,
+        }
     }
 
     pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
@@ -88,11 +100,18 @@ impl Registry {
     pub(crate) fn rebuild(&mut self, mesh: &Mesh, view: &View) -> Changes {
         self.is_dirty = false;
         let providers = self.reach.iter().filter_map(|(node, reach)| self.provider(mesh, view, *node, *reach));
-        let directory = Directory::new(&mesh.config().cluster, &providers.collect::<Vec<_>>());
+        let (cluster, providers) = (&mesh.config().cluster, Vec::from_iter(providers));
+        let (directory, mut excess) = Directory::with_excess(cluster, &providers);
         let frontends = self.sync_deadline.is_none().then(|| {
             let had_others = self.frontends.as_ref().is_some_and(|before| before.are_any());
-            Arc::new(Frontends { had_others, ..directory.frontends(&mesh.config().cluster, mesh.me()) })
+            let (frontends, incomplete) = directory.frontends_with_excess(cluster, mesh.me());
+            excess.extend(incomplete);
+            Arc::new(Frontends { had_others, ..frontends })
         });
+        let message = "its export works only in part or not at all, because its namespace has used up its share of the \
+                       mesh's exported services or of their NAT entries; export fewer Services or ports";
+        self.overflows =
+            Overflow::of_cluster("Service", excess.iter().map(|key| (&*key.namespace, &*key.name)), message);
         let changes = Changes { dns: directory != self.directory, frontends: frontends != self.frontends };
         self.directory = directory;
         if changes.frontends {
@@ -109,6 +128,10 @@ impl Registry {
     /// `None` until the initial sync is over.
     pub(crate) fn frontends(&self) -> Option<Arc<Frontends>> {
         self.frontends.clone()
+    }
+
+    pub(crate) fn overflows(&self) -> Vec<Overflow> {
+        self.overflows.clone()
     }
 
     pub(crate) fn dns_records(&self) -> impl Iterator<Item = names::SharedService> {

@@ -104,6 +104,24 @@ fn older_remote_services_do_not_evict_local_ones() {
 }
 
 #[test]
+fn one_namespace_takes_neither_all_services_nor_all_nat_entries() {
+    let ports: Vec<ServicePort> = (1..=64).map(|number| port("", number)).collect();
+    let served: Vec<u16> = (1..=64).collect();
+    let endpoints: Vec<(u8, &[u16])> = (100..116).map(|last| (last, &served[..])).collect();
+    for (count, large) in [(MAX_SERVICES, record(0, Vec::new(), &[])), (4, record(0, ports, &endpoints))] {
+        let greedy =
+            |number: usize| (ServiceKey { namespace: "greedy".to_owned(), name: number.to_string() }, large.clone());
+        let mut node = provider(1, "a", NEAR, record(7, vec![port("", 80)], &[(1, &[8080])]));
+        node.services.extend((0..count).map(greedy));
+        let providers = [node];
+        assert_eq!(sent_to(&providers), [(1, 8080)]);
+        let (directory, mut excess) = Directory::with_excess("a", &providers);
+        excess.extend(directory.frontends_with_excess("a", NODE).1);
+        assert!(!excess.is_empty() && excess.iter().all(|key| key.namespace == "greedy"), "{excess:?}");
+    }
+}
+
+#[test]
 fn exports_are_limited_to_the_quota_and_deduplicated() {
     let named = |number: usize| (key(&format!("a{number}")), record(1, Vec::new(), &[]));
     assert_eq!(sanitize((0..100).map(named)).len(), 100);

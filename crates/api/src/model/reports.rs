@@ -47,6 +47,9 @@ pub struct StatusReport {
     /// Problems that need attention but do not make this node unhealthy; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Objects that exceed their namespace's share of one of the daemon's quotas, at most 32 per quota; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overflows: Vec<crate::quota::Overflow>,
 }
 
 impl From<Status> for StatusReport {
@@ -64,6 +67,7 @@ impl From<Status> for StatusReport {
             service_proxy: None,
             native_routing: None,
             warnings: Vec::new(),
+            overflows: Vec::new(),
         }
     }
 }

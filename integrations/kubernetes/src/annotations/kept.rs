@@ -4,21 +4,24 @@
 //! leader removes it when the replica is gone. None of these tasks returns, or sends a request while the ledger is unused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::PostParams;
-use meshwork_api::annotations::KEPT_ADDRESSES;
+use meshwork_api::annotations::{KEPT_ADDRESSES, KeptAddress};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::model::{Done, Reservations};
+use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::ObjectKey;
 use tokio::time::{sleep, timeout};
 
 use super::ledger::{Entry, Ledger};
 use super::{LocalPod, RETRY_INTERVAL, Shared};
 use crate::error::has_code;
+use crate::overflows::Source;
 use crate::services::DaemonClient;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,6 +83,7 @@ pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
         let mut pods: BTreeMap<ObjectKey, LocalPod> = shared.state.borrow().pods.clone();
         pods.retain(|_, pod| pod.keeps_address);
         if pods.is_empty() {
+            shared.overflows.set(Source::KeptAddresses, Vec::new());
             is_failing = false;
             continue;
         }
@@ -91,42 +95,56 @@ pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
             }
         };
         let updated = update(config_maps, record).await;
+        // A refused write must not keep pods from the addresses that are stored already.
+        if matches!(updated, Err(RequestError::Server(_)))
+            && let Ok(ledger) = update(config_maps, |_| ()).await
+        {
+            publish(shared, &ledger, &pods);
+        }
         let was_failing = std::mem::replace(&mut is_failing, updated.is_err());
         match updated {
             Ok(ledger) => {
                 publish(shared, &ledger, &pods);
+                // A pod that found no room tries again when there is some.
+                pods.retain(|key, pod| ledger.lookup(key, pod.owner.as_deref()) != KeptAddress::LimitReached);
                 recorded = pods.into_values().collect();
             }
             Err(_) if was_failing => {}
             Err(error) => tracing::warn!(
                 %error,
-                "cannot use the ConfigMap {KEPT_ADDRESSES}, so pods that keep their address wait; if it is missing, apply the manifest again"
+                "cannot use the ConfigMap {KEPT_ADDRESSES}, so no address can be kept, and pods that keep theirs may wait; if it is missing, apply the manifest again"
             ),
         }
     }
 }
 
 fn publish(shared: &Shared, ledger: &Ledger, pods: &BTreeMap<ObjectKey, LocalPod>) {
-    let state = &mut *shared.state.borrow_mut();
+    let (state, mut refused) = (&mut *shared.state.borrow_mut(), Vec::new());
     for (key, pod) in pods {
         // It may have been deleted during the request.
         if state.pods.get(key).is_some_and(|current| current.uid == pod.uid) {
             let kept = ledger.lookup(key, pod.owner.as_deref());
             state.kept_files.put(&pod.uid, serde_json::json!(kept).to_string().into_bytes());
+            if kept == KeptAddress::LimitReached {
+                refused.push((key.namespace.as_deref().unwrap_or_default(), key.name.as_str()));
+            }
         }
     }
+    let message = format!(
+        "cannot keep its address, because its namespace has used up its share of the ConfigMap {KEPT_ADDRESSES}; keep \
+         fewer addresses"
+    );
+    shared.overflows.set(Source::KeptAddresses, Overflow::of_node("Pod", refused, &message));
     shared.files_changed.notify_one();
 }
 
-/// Tells the daemon not to give kept addresses to other pods.
+/// Tells the daemon not to give kept and reserved addresses to ordinary pods.
 pub(super) async fn reserve(shared: &Shared, daemon: Daemon) {
     let daemon = DaemonClient::new(daemon);
     // An earlier process may have left some.
     let mut daemon_has_some = true;
     loop {
-        let addresses: Option<BTreeSet<_>> =
-            shared.state.borrow().ledger.as_ref().map(|ledger| ledger.entries().map(|entry| entry.address).collect());
-        if let Some(addresses) = addresses.filter(|addresses| daemon_has_some || !addresses.is_empty()) {
+        if let Some(addresses) = set_aside(shared).filter(|addresses| daemon_has_some || !addresses.is_empty()) {
             let (has_some, body) = (!addresses.is_empty(), Reservations { addresses });
             let sent = daemon.call(move |daemon| daemon.post::<_, Done>("/v1/ipam/reservations", &body)).await;
             daemon_has_some = has_some || sent.is_err();
@@ -136,6 +154,14 @@ pub(super) async fn reserve(shared: &Shared, daemon: Daemon) {
         }
         sleep(RESERVE_INTERVAL).await;
     }
+}
+
+/// The kept and reserved addresses, once both are known.
+fn set_aside(shared: &Shared) -> Option<BTreeSet<Ipv4Addr>> {
+    let state = shared.state.borrow();
+    let (reserved, overflows) = state.reserved.addresses()?;
+    shared.overflows.set(Source::ReservedAddresses, overflows);
+    Some(state.ledger.as_ref()?.entries().map(|entry| entry.address).chain(reserved).collect())
 }
 
 /// On the leader, removes the entries of StatefulSets that were deleted or scaled down.

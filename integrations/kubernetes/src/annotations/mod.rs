@@ -4,21 +4,25 @@
 //!
 //! - [`directory`]: writes the files
 //! - [`kept`]: stores the addresses that StatefulSet pods keep, in a [`ledger`]
+//! - [`reserved`]: tracks the addresses that Namespaces reserve
 
 mod directory;
 mod kept;
 mod ledger;
+mod reserved;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::Api;
 use meshwork_api::annotations::{
-    self, Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, KeptAddress, NAMESPACES, POD_NAMES, PODS, PREFIX,
+    self, ACCESS, Annotations, KEEP_IP, KEPT, KEPT_ADDRESSES, KeptAddress, NAMESPACES, NamespaceAccess, OWNERS,
+    POD_NAMES, PODS, PREFIX, RESERVED, RESERVED_IPS, SETTINGS,
 };
 use meshwork_api::client::Client as Daemon;
 use meshwork_kubernetes::{Churn, Connection, DiskCache, Mirror, Monitor, ObjectKey, Watch, WatchEvent};
@@ -27,8 +31,10 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use self::directory::Directory;
-use self::ledger::Ledger;
-use crate::flags::FollowArgs;
+use self::ledger::{Ledger, is_replica};
+use self::reserved::Reserved;
+use crate::flags::{ACCESS_VARIABLE, FollowArgs};
+use crate::overflows::Overflows;
 
 const POD_FIELDS: &[&str] = &[
     "metadata.uid",
@@ -36,6 +42,7 @@ const POD_FIELDS: &[&str] = &[
     "metadata.deletionTimestamp",
     "metadata.ownerReferences",
     "spec.hostNetwork",
+    "status.phase",
     "status.podIPs",
 ];
 
@@ -52,7 +59,7 @@ struct LocalPod {
     keeps_address: bool,
     /// The UID of its StatefulSet.
     owner: Option<String>,
-    /// Its IPv4 address, unless it is terminating.
+    /// Its IPv4 address, unless it is terminating or has ended, when another pod may have it.
     address: Option<Ipv4Addr>,
 }
 
@@ -61,6 +68,8 @@ struct State {
     pods: BTreeMap<ObjectKey, LocalPod>,
     /// `None` before the first list.
     ledger: Option<Ledger>,
+    reserved: Reserved,
+    owner_files: Directory,
     namespace_files: Directory,
     pod_files: Directory,
     name_files: Directory,
@@ -73,6 +82,19 @@ struct Shared {
     files_changed: Notify,
     /// Signals a change to a local Pod that keeps its address, or to its entry in the ledger.
     kept_changed: Notify,
+    overflows: Overflows,
+}
+
+/// Warns if tenants are unrestricted although no operator has chosen that.
+pub(crate) fn access_warning(socket: &Path) -> Option<String> {
+    let file = std::fs::read(annotations::directory(socket).join(SETTINGS).join(ACCESS)).ok()?;
+    (serde_json::from_slice::<NamespaceAccess>(&file).ok()? == NamespaceAccess::OpenSinceUpgrade).then(|| {
+        format!(
+            "pods of any Namespace can enter isolated pools and take unreserved fixed addresses, as in the release that installed \
+             this cluster; annotate the Namespaces that need them with meshwork/allowed-pools and {RESERVED_IPS}, set \
+             {ACCESS_VARIABLE} in the ConfigMap meshwork to `restricted` (or to `open` to accept this), and restart the DaemonSet"
+        )
+    })
 }
 
 /// Never returns. `fault` receives the reason why the files cannot be written.
@@ -82,13 +104,15 @@ pub(crate) async fn run(
     args: &FollowArgs,
     daemon: Daemon,
     fault: watch::Sender<Option<String>>,
+    overflows: Overflows,
 ) {
     let (client, root) = (&connection.client, annotations::directory(&args.socket));
-    let [namespace_files, pod_files, name_files, kept_files] =
-        [NAMESPACES, PODS, POD_NAMES, KEPT].map(|kind| Directory::new(root.join(kind)));
+    let [owner_files, namespace_files, pod_files, name_files, kept_files] =
+        [OWNERS, NAMESPACES, PODS, POD_NAMES, KEPT].map(|kind| Directory::new(root.join(kind)));
+    let (pods, ledger, reserved) = Default::default();
     let state =
-        RefCell::new(State { pods: BTreeMap::new(), ledger: None, namespace_files, pod_files, name_files, kept_files });
-    let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new() };
+        RefCell::new(State { pods, ledger, reserved, owner_files, namespace_files, pod_files, name_files, kept_files });
+    let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new(), overflows };
 
     let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
     let all = Watch::new(Api::<Namespace>::all(client.clone())).fields(&["metadata.annotations"]);
@@ -110,8 +134,12 @@ pub(crate) async fn run(
 
 async fn write_files(shared: &Shared, fault: watch::Sender<Option<String>>) {
     let flush = || {
-        let State { namespace_files, pod_files, name_files, kept_files, .. } = &mut *shared.state.borrow_mut();
-        [namespace_files, pod_files, name_files, kept_files].map(Directory::flush).into_iter().find_map(Result::err)
+        let State { owner_files, namespace_files, pod_files, name_files, kept_files, .. } =
+            &mut *shared.state.borrow_mut();
+        [owner_files, namespace_files, pod_files, name_files, kept_files]
+            .map(Directory::flush)
+            .into_iter()
+            .find_map(Result::err)
     };
     loop {
         let mut error = flush();
@@ -134,11 +162,25 @@ async fn write_files(shared: &Shared, fault: watch::Sender<Option<String>>) {
 
 impl Shared {
     fn on_namespace(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
-        let files = &mut self.state.borrow_mut().namespace_files;
-        match event {
-            WatchEvent::Put(namespace) => files.put(&ObjectKey::of_json(&namespace).name, file_of(&namespace)),
-            WatchEvent::Gone(key) => files.remove(&key.name),
-            WatchEvent::Listed => files.remove_unknown(),
+        let State { namespace_files: files, owner_files, reserved, .. } = &mut *self.state.borrow_mut();
+        let has_changed = match event {
+            WatchEvent::Put(namespace) => {
+                let name = ObjectKey::of_json(&namespace).name;
+                files.put(&name, file_of(&namespace));
+                reserved.set(&name, namespace["metadata"]["annotations"][RESERVED_IPS].as_str().unwrap_or_default())
+            }
+            WatchEvent::Gone(key) => {
+                files.remove(&key.name);
+                reserved.set(&key.name, "")
+            }
+            WatchEvent::Listed => {
+                files.remove_unknown();
+                reserved.mark_listed();
+                true
+            }
+        };
+        if let Some(owners) = reserved.owners().filter(|_| has_changed) {
+            owner_files.put(RESERVED, serde_json::json!(owners).to_string().into_bytes());
         }
         self.files_changed.notify_one();
         ControlFlow::Continue(())
@@ -176,7 +218,7 @@ impl Shared {
     }
 
     fn on_ledger(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
-        let State { pods, ledger, .. } = &mut *self.state.borrow_mut();
+        let State { pods, ledger, owner_files, .. } = &mut *self.state.borrow_mut();
         let local_entries = |ledger: &Ledger| -> Vec<KeptAddress> {
             let keeping = pods.iter().filter(|(_, pod)| pod.keeps_address);
             keeping.map(|(key, pod)| ledger.lookup(key, pod.owner.as_deref())).collect()
@@ -188,6 +230,8 @@ impl Shared {
             WatchEvent::Gone(_) => *ledger = Some(Ledger::default()),
             WatchEvent::Listed => _ = ledger.get_or_insert_default(),
         }
+        owner_files.put(KEPT, serde_json::json!(ledger.get_or_insert_default().owners()).to_string().into_bytes());
+        self.files_changed.notify_one();
         // Each signal costs a request for the whole ledger, and every node sees every change.
         if is_list || ledger.as_ref().map(local_entries) != before {
             self.kept_changed.notify_one();
@@ -204,14 +248,19 @@ impl LocalPod {
         let uid = metadata["annotations"][MIRROR].as_str().filter(is_hash).or(metadata["uid"].as_str())?;
         let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
         let owner = owners.find(|owner| owner["kind"] == "StatefulSet" && owner["apiVersion"] == "apps/v1");
+        let owner = owner.and_then(|owner| {
+            let (name, set, uid) = (metadata["name"].as_str()?, owner["name"].as_str()?, owner["uid"].as_str()?);
+            is_replica(name, set, uid).then_some(uid)
+        });
+        let has_ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
         let mut addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
         let address = addresses.find_map(|item| item["ip"].as_str()?.parse().ok());
         let is_marked = metadata["annotations"][KEEP_IP].as_str().and_then(annotations::parse_bool) == Some(true);
         Some(Self {
             uid: uid.to_owned(),
             keeps_address: is_marked && pod["spec"]["hostNetwork"] != true,
-            owner: owner.and_then(|owner| owner["uid"].as_str()).map(str::to_owned),
-            address: address.filter(|_| metadata["deletionTimestamp"].is_null()),
+            owner: owner.map(str::to_owned),
+            address: address.filter(|_| metadata["deletionTimestamp"].is_null() && !has_ended),
         })
     }
 }

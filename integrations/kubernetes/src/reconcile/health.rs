@@ -11,10 +11,12 @@ use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 use super::stored_secrets::Findings;
+use crate::annotations::access_warning;
 use crate::files::{PUBLIC, remove, replace};
 use crate::flags::{CniDirectories, NodeArgs};
 use crate::migration::gate::{Gate, Mode};
 use crate::network::conflicting_config;
+use crate::overflows::Overflows;
 use crate::prepare::{CACHED_REVISION, revision};
 
 /// Short enough that the report does not expire meanwhile.
@@ -30,7 +32,7 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    (faults, secrets): ([watch::Receiver<Option<String>>; 2], watch::Receiver<Findings>),
+    (faults, secrets, overflows): ([watch::Receiver<Option<String>>; 2], watch::Receiver<Findings>, Overflows),
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
@@ -50,7 +52,8 @@ pub(super) async fn report(
         if gate.mode(&cni.networks) == Mode::Normal {
             health.faults.extend(conflicting_config(&cni));
         }
-        let findings = secrets.borrow().clone();
+        let mut findings = secrets.borrow().clone();
+        findings.warnings.extend(access_warning(&socket).into_iter().chain(overflows.warnings()));
         health.faults.extend(findings.faults);
         let has_problems = health.blocks_rollout || !health.faults.is_empty() || !findings.warnings.is_empty();
         let written = match (has_problems, has_reported) {

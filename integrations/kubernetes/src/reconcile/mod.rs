@@ -43,6 +43,7 @@ use crate::error::ClusterError;
 use crate::flags::FollowArgs;
 use crate::migration::gate::{Gate, Mode};
 use crate::network;
+use crate::overflows::{Overflows, Source};
 use crate::services;
 
 /// Interval between passes. A Node change triggers one immediately.
@@ -93,11 +94,11 @@ impl NodeCache {
 }
 
 pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowArgs) -> Result<(), ClusterError> {
-    let (fault, latest_fault) = watch::channel(None);
+    let ((fault, latest_fault), overflows) = (watch::channel(None), Overflows::default());
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
     tokio::select! {
-        result = follow(connection.client.clone(), monitor.clone(), args.clone(), latest_fault) => result,
-        () = annotations::run(&connection, &monitor, &args, daemon, fault) => {
+        result = follow(connection.client.clone(), monitor.clone(), args.clone(), latest_fault, overflows.clone()) => result,
+        () = annotations::run(&connection, &monitor, &args, daemon, fault, overflows) => {
             Err(std::io::Error::other("the annotation watches stopped").into())
         }
     }
@@ -108,6 +109,7 @@ async fn follow(
     monitor: Monitor,
     args: FollowArgs,
     annotation_fault: watch::Receiver<Option<String>>,
+    overflows: Overflows,
 ) -> Result<(), ClusterError> {
     let (known, nodes) = (NodeCache::default(), Api::<Node>::all(client.clone()));
     let (listener, demand) = (known.clone(), Demand::default());
@@ -125,7 +127,7 @@ async fn follow(
             args.place.clone(),
             args.runtime.clone(),
             args.socket.clone(),
-            ([latest_cni_fault, annotation_fault], latest_findings),
+            ([latest_cni_fault, annotation_fault], latest_findings, overflows.clone()),
             gate.clone(),
         ),
     );
@@ -136,9 +138,11 @@ async fn follow(
     let rotations =
         rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone(), latest_key_ids, findings);
     meshwork_supervisor::spawn("Secret updater", rotations);
+    let events = overflows.clone().publish(client.clone(), args.place.node.clone(), daemon.clone());
+    meshwork_supervisor::spawn("overflow events", events);
     meshwork_supervisor::spawn(
         "export publisher",
-        services::share(client, monitor, args.place.node.clone(), daemon.clone(), args.imports),
+        services::share(client, monitor, args.place.node.clone(), daemon.clone(), args.imports, overflows.clone()),
     );
     let mut reconciler = Reconciler {
         daemon,
@@ -150,6 +154,7 @@ async fn follow(
         plugins: Plugins::default(),
         cni_fault,
         key_ids,
+        overflows,
         gate,
         mode: Mode::Unknown,
     };
@@ -244,6 +249,7 @@ struct Reconciler {
     cni_fault: watch::Sender<Option<String>>,
     /// The IDs of the daemon's secrets, which every rotation changes.
     key_ids: watch::Sender<Vec<String>>,
+    overflows: Overflows,
     gate: Gate,
     /// The verdict of `gate` in the last pass.
     mode: Mode,
@@ -259,10 +265,11 @@ impl Reconciler {
         {
             tracing::error!("cannot remove the CNI configuration {error}; make the directory writable");
         }
-        let StatusReport { status, key_ids, .. } = match self.daemon.get("/v1/status") {
+        let StatusReport { status, key_ids, overflows, .. } = match self.daemon.get("/v1/status") {
             Ok(report) => report,
             Err(error) => return PassResult { status: Err(error), gone: Vec::new(), quarantined: Vec::new() },
         };
+        self.overflows.set(Source::Daemon, overflows);
         if *self.key_ids.borrow() != key_ids {
             self.key_ids.send_replace(key_ids);
         }

@@ -39,6 +39,7 @@ use self::exports::Exports;
 use self::publisher::ExportPublisher;
 use self::slices::SERVICE_NAME;
 use crate::error::has_code;
+use crate::overflows::Overflows;
 
 /// The Multi-Cluster Services API group and its equivalent versions, in order of preference.
 const GROUP: &str = "multicluster.x-k8s.io";
@@ -49,6 +50,9 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Resync interval, to notice a daemon restart or a change of leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A URL has a limit, which one namespace's exports could exceed.
+const MAX_SELECTOR_BYTES: usize = 4096;
 
 const SERVICE_FIELDS: &[&str] = &[
     "metadata.creationTimestamp",
@@ -106,7 +110,14 @@ impl WatchCache {
 }
 
 /// Publishes exports to the daemon and, if `imports` is set, imports to the cluster. Never returns.
-pub(crate) async fn share(client: Client, monitor: Monitor, node: String, daemon: Daemon, imports: bool) {
+pub(crate) async fn share(
+    client: Client,
+    monitor: Monitor,
+    node: String,
+    daemon: Daemon,
+    imports: bool,
+    overflows: Overflows,
+) {
     let facts =
         WatchState { exports: Exports::of_node(&node), has_services: false, has_exports: false, has_slices: false };
     let cache = Arc::new(WatchCache {
@@ -135,7 +146,7 @@ pub(crate) async fn share(client: Client, monitor: Monitor, node: String, daemon
         "service importer",
         leader::run(client.clone(), daemon.clone(), Arc::clone(&cache), imports),
     );
-    let (mut watch, mut publisher) = (SliceWatch::default(), ExportPublisher::new(daemon));
+    let (mut watch, mut publisher) = (SliceWatch::default(), ExportPublisher::new(daemon, overflows));
     loop {
         demand.set(cache.facts().exports.demand());
         watch.reconcile(&client, &cache);
@@ -180,8 +191,8 @@ async fn kind(client: &Client, kind: &str) -> kube::Result<Option<ApiResource>> 
 /// Watches the endpoints of exported Services.
 #[derive(Default)]
 struct SliceWatch {
-    /// Their names, once they are known.
-    names: Option<BTreeSet<String>>,
+    /// Their [`slice_selector`], once they are known.
+    selector: Option<String>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -190,7 +201,8 @@ impl SliceWatch {
     fn reconcile(&mut self, client: &Client, cache: &Arc<WatchCache>) {
         let mut facts = cache.facts();
         let names = facts.exports.names();
-        if !facts.has_services || !facts.has_exports || self.names.as_ref() == Some(&names) {
+        let selector = slice_selector(&names);
+        if !facts.has_services || !facts.has_exports || self.selector.as_ref() == Some(&selector) {
             return;
         }
         if let Some(former) = self.task.take() {
@@ -199,14 +211,19 @@ impl SliceWatch {
         facts.exports.forget_slices();
         facts.has_slices = names.is_empty();
         if !names.is_empty() {
-            let selector = format!("{SERVICE_NAME} in ({})", names.iter().cloned().collect::<Vec<_>>().join(","));
             self.task = Some(meshwork_supervisor::spawn(
                 "EndpointSlice watch",
-                watch_slices(client.clone(), selector, Arc::clone(cache)),
+                watch_slices(client.clone(), selector.clone(), Arc::clone(cache)),
             ));
         }
-        self.names = Some(names);
+        self.selector = Some(selector);
     }
+}
+
+/// Selects the slices of Services with these names, or of all Services if the names are too many.
+fn slice_selector(names: &BTreeSet<String>) -> String {
+    let list = Vec::from_iter(names.iter().map(String::as_str)).join(",");
+    if list.len() <= MAX_SELECTOR_BYTES { format!("{SERVICE_NAME} in ({list})") } else { SERVICE_NAME.to_owned() }
 }
 
 async fn watch_slices(client: Client, selector: String, cache: Arc<WatchCache>) {

@@ -3,11 +3,14 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::client::{Client as Daemon, ClientError};
+use meshwork_api::quota::{Overflow, divide};
 use meshwork_api::service::ServiceExports;
+use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use serde_json::Value;
 
 use super::WatchCache;
 use super::daemon_client::DaemonClient;
+use crate::overflows::{Overflows, Source};
 
 /// The source under which the daemon stores these exports.
 const SOURCE: &str = "kubernetes";
@@ -15,7 +18,13 @@ const SOURCE: &str = "kubernetes";
 /// Unchanged exports are republished, because the daemon skips unallocated addresses and may have lost its state.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The daemon refuses a request of 256 KB as a whole. This is more than it can publish.
+const MAX_REQUEST_BYTES: usize = 240 << 10;
+
+type Exported = (ServiceKey, ServiceRecord);
+
 pub(super) struct ExportPublisher {
+    overflows: Overflows,
     meshd: DaemonClient,
     /// The last published exports, with their time.
     published: Option<(ServiceExports, Instant)>,
@@ -23,8 +32,8 @@ pub(super) struct ExportPublisher {
 }
 
 impl ExportPublisher {
-    pub(super) const fn new(daemon: Daemon) -> Self {
-        Self { meshd: DaemonClient::new(daemon), published: None, last_error: String::new() }
+    pub(super) const fn new(daemon: Daemon, overflows: Overflows) -> Self {
+        Self { overflows, meshd: DaemonClient::new(daemon), published: None, last_error: String::new() }
     }
 
     /// Runs one pass, and logs an error unless it repeats the last one.
@@ -39,7 +48,9 @@ impl ExportPublisher {
     async fn offer(&mut self, cache: &WatchCache) -> Result<(), ClientError> {
         let Some(is_used) = cache.facts().is_used() else { return Ok(()) };
         let is_leader = is_used && self.meshd.is_leader().await?;
-        let offer = ServiceExports { source: SOURCE.to_owned(), services: cache.facts().exports.offer(is_leader) };
+        let (services, overflows) = within_request(cache.facts().exports.offer(is_leader));
+        self.overflows.set(Source::Exports, overflows);
+        let offer = ServiceExports { source: SOURCE.to_owned(), services };
         let is_current = self
             .published
             .as_ref()
@@ -51,4 +62,16 @@ impl ExportPublisher {
         }
         Ok(())
     }
+}
+
+/// Divides one request among the namespaces, in the order in which the daemon publishes.
+fn within_request(mut services: Vec<Exported>) -> (Vec<Exported>, Vec<Overflow>) {
+    services.sort_by_key(|(_, record)| (record.endpoints.is_empty(), record.since_s));
+    let sized = services.into_iter().map(|service| (serde_json::json!(service).to_string().len() + 1, service));
+    let (granted, refused) =
+        divide(&mut { MAX_REQUEST_BYTES }, sized, |(size, (key, _))| (key.namespace.as_str(), *size));
+    let refused = refused.iter().map(|(_, (key, _))| (key.namespace.as_str(), key.name.as_str()));
+    let message = "not exported from a node, because its namespace's exports are many times larger than the node can \
+                   publish; export fewer Services, ports or endpoints";
+    (granted.into_iter().map(|(_, service)| service).collect(), Overflow::of_node("Service", refused, message))
 }

@@ -28,9 +28,9 @@ fn annotations_choose_pools_and_addresses() {
     let installed = kubectl(one, &api, &["apply", "--validate=false", "-f", MANIFEST]);
     assert!(installed.status.success(), "{installed:?}");
     for (name, annotations) in [
-        ("plain", json!({})),
-        ("shop", json!({ "meshwork/pool": "web" })),
-        ("locked", json!({ "meshwork/allowed-pools": "web" })),
+        ("plain", json!({ "meshwork/reserved-ips": "10.32.9.9" })),
+        ("shop", json!({ "meshwork/pool": "web", "meshwork/reserved-ips": "10.32.9.8" })),
+        ("locked", json!({ "meshwork/allowed-pools": "web", "meshwork/reserved-ips": "10.40.0.200/31" })),
     ] {
         let metadata = json!({ "name": name, "annotations": annotations });
         api.apply(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })).unwrap();
@@ -85,7 +85,9 @@ fn an_address_is_kept_for_its_pod(api: &ApiServer, one: &Host, two: &Host) -> St
     first.object["status"] = json!({ "podIP": address, "podIPs": [{ "ip": address }] });
     api.patch_status(&first.object).unwrap();
     wait_until("the address to be stored", || ledger(api)["shop.db-0"].to_string().contains(&address));
-    wait_until("the reservation", || std::fs::read_to_string(one.log()).unwrap().contains("reservations changed"));
+    // The Namespaces reserve four addresses.
+    let is_reserved = |line: &str| line.contains("reservations changed") && line.contains("addresses=5");
+    wait_until("the reservation", || std::fs::read_to_string(one.log()).unwrap().lines().any(is_reserved));
     first.call("DEL", true).unwrap();
     api.delete(&first.object);
 
@@ -127,7 +129,7 @@ fn pods_start_during_an_outage(mut api: ApiServer, host: &Host, sidecars: [Runni
     assert_eq!(["pooled", "waiting"].map(|name| leases.iter().any(|lease| lease.pod.name == name)), [true, false]);
 }
 
-fn start_sidecar(host: &Host, api: &ApiServer) -> Running {
+pub(crate) fn start_sidecar(host: &Host, api: &ApiServer) -> Running {
     let (directory, program) = (host.directory(), Binaries::find().unwrap().mesh_cluster);
     let config = format!("--kubeconfig={}", api.kubeconfig_in(&directory, "node").display());
     let start = [program.display().to_string(), config, "follow".to_owned(), format!("--node={}", host.number())];
@@ -153,20 +155,20 @@ fn stateful_set() -> Value {
     })
 }
 
-fn ledger(api: &ApiServer) -> Value {
+pub(crate) fn ledger(api: &ApiServer) -> Value {
     let mut all = api.all_like(&json!({ "apiVersion": "v1", "kind": "ConfigMap" })).into_iter();
     all.find(|one| one["metadata"]["name"] == "meshwork-addresses").unwrap()["data"].take()
 }
 
-struct Pod<'a> {
+pub(crate) struct Pod<'a> {
     host: &'a Host,
-    object: Value,
+    pub(crate) object: Value,
     uid: String,
 }
 
 impl<'a> Pod<'a> {
     /// A pod that the API server does not know.
-    fn new(host: &'a Host, namespace: &str, name: &str, annotations: Value) -> Self {
+    pub(crate) fn new(host: &'a Host, namespace: &str, name: &str, annotations: Value) -> Self {
         let object = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "namespace": namespace, "annotations": annotations },
             "spec": { "nodeName": host.number().to_string(), "containers": [{ "name": "main", "image": "none" }] },
@@ -175,11 +177,11 @@ impl<'a> Pod<'a> {
         Self { host, object, uid: "0abc".to_owned() }
     }
 
-    fn create(api: &ApiServer, host: &'a Host, namespace: &str, name: &str, annotations: Value) -> Self {
+    pub(crate) fn create(api: &ApiServer, host: &'a Host, namespace: &str, name: &str, annotations: Value) -> Self {
         Self::new(host, namespace, name, annotations).submit(api)
     }
 
-    fn submit(self, api: &ApiServer) -> Self {
+    pub(crate) fn submit(self, api: &ApiServer) -> Self {
         api.apply(&self.object).unwrap();
         let all = api.all_like(&self.object);
         let stored = all.iter().find(|pod| pod["metadata"]["name"] == self.object["metadata"]["name"]).unwrap();
@@ -187,7 +189,7 @@ impl<'a> Pod<'a> {
     }
 
     /// Returns the IPv4 address or the error. Like the kubelet, it retries when the plugin asks it to.
-    fn attach(&self, runtime_passes_annotations: bool) -> Result<String, String> {
+    pub(crate) fn attach(&self, runtime_passes_annotations: bool) -> Result<String, String> {
         let mut outcome = Ok(Value::Null);
         wait_until("a final result of ADD", || {
             outcome = self.call("ADD", runtime_passes_annotations);
@@ -197,7 +199,7 @@ impl<'a> Pod<'a> {
         Ok(result["ips"][0]["address"].as_str().unwrap().trim_end_matches("/32").to_owned())
     }
 
-    fn call(&self, command: &str, runtime_passes_annotations: bool) -> Result<Value, Value> {
+    pub(crate) fn call(&self, command: &str, runtime_passes_annotations: bool) -> Result<Value, Value> {
         let metadata = &self.object["metadata"];
         let [namespace, name] = ["namespace", "name"].map(|key| metadata[key].as_str().unwrap());
         let mut config = json!({ "cniVersion": "1.0.0", "name": "meshwork", "socket": self.host.socket() });

@@ -34,3 +34,4 @@ mod pod_network;
 mod policy_input;
 mod policy_sync;
 mod service_proxy;
+mod tenants;

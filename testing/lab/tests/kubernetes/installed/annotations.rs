@@ -27,6 +27,7 @@ fn annotations_work_with_and_without_multus() {
     lab.host(1).meshctl(&["pool", "create", "web", "10.244.200.0/24"]).unwrap();
     let metadata = json!({ "name": "shop", "annotations": { "meshwork/pool": "web" } });
     cluster.apply(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }));
+    cluster.kubectl(&["annotate", "namespace", "default", "meshwork/reserved-ips=10.244.77.0/25"]);
     cluster.apply(&pod("client", "h1", json!({})));
 
     pools_and_fixed_addresses(&cluster);

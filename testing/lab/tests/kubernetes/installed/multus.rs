@@ -24,6 +24,15 @@ const REQUESTED: &str = "10.244.201.50";
 pub(super) fn is_supported(cluster: &Cluster<'_>, lab: &Lab) {
     install(cluster, lab);
     cluster.shell(&shell_blocks("docs/guides/multus.md", "Add a network")[..1]);
+    let reserved = format!("meshwork/reserved-ips={REQUESTED},10.244.77.20");
+    cluster.kubectl(&[
+        "annotate",
+        "--overwrite",
+        "namespace",
+        "default",
+        "meshwork/allowed-pools=storage,web",
+        &reserved,
+    ]);
     let with_address = json!([{ "name": "storage", "ips": [format!("{REQUESTED}/24")] }]).to_string();
     cluster.apply(&limited_pod("server", json!({ NETWORKS: with_address, "meshwork/pool": "web" })));
     cluster.apply(&pod("peer", "h1", json!({ NETWORKS: "storage", "meshwork/ip": "10.244.77.20" })));
