@@ -200,6 +200,7 @@ spec:
         env:
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESH_CLUSTER_NAMESPACE_ACCESS, valueFrom: { configMapKeyRef: { name: meshwork, key: MESH_CLUSTER_NAMESPACE_ACCESS, optional: true } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         # On some distributions, root does not own the CNI plugin directory.
         securityContext: &files { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, seccompProfile: { type: RuntimeDefault }, capabilities: { drop: [ALL], add: [DAC_OVERRIDE] } }

@@ -33,6 +33,7 @@ spec:
         {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_CLUSTER_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+        - { name: MESH_CLUSTER_NAMESPACE_ACCESS, valueFrom: { configMapKeyRef: { name: meshwork, key: MESH_CLUSTER_NAMESPACE_ACCESS, optional: true } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
