@@ -144,13 +144,17 @@ fn a_slice_of_host_names_is_ignored() {
 fn an_oversized_service_keeps_its_cluster_ip_and_is_reported() {
     let mut catalog = catalog();
     let addresses = Vec::from_iter((0..2000).map(|number| format!("198.18.{}.{}", number / 256, number % 256)));
-    catalog.on_service(put(service(1, json!({ "externalIPs": addresses }))));
-    catalog.on_slice(put(slice("a", 1, 1, vec![json!({}); 250])));
+    let in_shop = |mut object: Value| {
+        object["metadata"]["namespace"] = json!("shop");
+        object
+    };
+    catalog.on_service(put(in_shop(service(1, json!({ "externalIPs": addresses })))));
+    catalog.on_slice(put(in_shop(slice("a", 1, 1, vec![json!({}); 250]))));
     assert!(catalog.take_changes().unwrap().frontends.len() < 2000);
     assert!(
         catalog.binding(frontend("10.96.0.1:80")).is_some() && catalog.overflows()[0].message.contains("map elements")
     );
-    catalog.on_slice(gone("a"));
+    catalog.on_slice(WatchEvent::Gone(ObjectKey { namespace: Some("shop".to_owned()), name: "a".to_owned() }));
     assert_eq!(catalog.take_changes().unwrap().frontends.len(), 2002);
     assert_eq!((catalog.fault(), catalog.overflows()), (None, Vec::new()));
 }
