@@ -5,6 +5,7 @@ use meshwork_wire::PeerId;
 use crate::ownership::majority::Voters;
 use crate::ownership::prepare::PreparePhase;
 use crate::removal::automatic::Trigger;
+use crate::ring::prefix::remainder;
 use crate::view::View;
 
 /// Whether the promises cover every committed write. A peer without known witnesses is assumed to own nothing only
@@ -18,6 +19,17 @@ pub(super) fn witnesses_suffice(view: &View<'_>, peer: PeerId, prepare: &Prepare
         false => prepare.has_quorum(view.peers.removed()),
     };
     has_quorum && (prepare.has_witnesses() || owns_nothing)
+}
+
+/// Whether the promises show which transfers the peer accepted. If none of its witnesses is known, a strict node must be sure
+/// that it has queried every possible donor. A newcomer may have heard of no node but the peer.
+pub(super) fn decides_transfers(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+    let knows_all_owners =
+        || remainder(view.config.range4, view.ring.merged().iter().map(|(prefix, _)| prefix)).is_empty();
+    !view.is_strict()
+        || prepare.has_witnesses()
+        || view.has_other_range(peer)
+        || (knows_all_owners() && prepare.is_in_sync_with(view, &view.all_nodes_except(peer)))
 }
 
 /// Whether the peer's recovery would reveal the removal. Otherwise it could return in another partition, alone or with

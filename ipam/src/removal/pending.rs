@@ -308,7 +308,7 @@ impl PendingRemoval {
         }
         let record = write.record();
         // A forced removal never settles, because the peer may have had transfers that this node does not know of.
-        if write.is_replicated() && record.is_empty() && view.snapshot.settled_round(self.peer).is_none() {
+        if write.is_conclusive() && record.is_empty() && view.snapshot.settled_round(self.peer).is_none() {
             let removal = RemovalRecord { round: record.ballot.round, settled: true };
             out.changes.push(Change::PutRemoval(self.peer, removal));
             return false;

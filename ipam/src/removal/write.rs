@@ -11,6 +11,7 @@ use crate::ownership::accept::{AcceptPhase, RETRY_INTERVAL};
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, OwnershipRecord, Receipt};
 use crate::ownership::writer::RecordWriter;
+use crate::removal::evidence::decides_transfers;
 use crate::removal::reclaim::first_write;
 use crate::transfer::Unresolved;
 use crate::transfer::recipient::Offer;
@@ -44,6 +45,7 @@ pub(super) struct WritePhase {
     peer: PeerId,
     record: OwnershipRecord,
     evidence: Evidence,
+    decides_transfers: bool,
     /// Nodes that ever stored the record. They get the write too, so that they stop reporting leftovers.
     replicas: BTreeSet<PeerId>,
     accept: AcceptPhase,
@@ -56,7 +58,8 @@ impl WritePhase {
     pub(super) fn new(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, evidence: Evidence) -> Self {
         let record = first_write(view, peer, prepare, evidence);
         let (replicas, accept) = (prepare.replicas(), AcceptPhase::default());
-        Self { peer, record, evidence, replicas, accept, is_committed: false, resolved_at: None }
+        let decides_transfers = decides_transfers(view, peer, prepare);
+        Self { peer, record, evidence, decides_transfers, replicas, accept, is_committed: false, resolved_at: None }
     }
 
     pub(super) fn record(&self) -> &OwnershipRecord {
@@ -68,7 +71,12 @@ impl WritePhase {
         (self.peer, &self.record, self.is_committed && self.is_replicated())
     }
 
-    pub(super) fn is_replicated(&self) -> bool {
+    /// Whether the removal may settle. Donors then take back their open transfers without another look at the record.
+    pub(super) fn is_conclusive(&self) -> bool {
+        self.is_replicated() && self.decides_transfers
+    }
+
+    fn is_replicated(&self) -> bool {
         self.evidence != Evidence::Forced
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use meshwork_ipam::{Claim, Input, LeaseError, LeaseRequest, Pools};
+use meshwork_ipam::{Claim, Input, LeaseError, LeaseRequest, Pools, RecoveryMode};
 
 use crate::lossless::LosslessMesh;
 
@@ -98,19 +98,28 @@ fn scattered_claims_do_not_overflow_a_record() {
 
 #[test]
 fn one_namespaces_scattered_claims_leave_a_node_room_for_anothers() {
-    let (mut mesh, mut random) = (mesh(4, 4), fastrand::Rng::with_seed(1));
-    let of = |namespace: &str, address| LeaseRequest { namespace: namespace.to_owned(), ..request(address) };
-    let fixed = mesh.lease(0, "first").unwrap();
-    mesh.release(0, "first");
-    let mut granted = 0;
-    for _ in 0..600 {
-        let address = Ipv4Addr::new(10, random.u8(32..48), random.u8(1..), random.u8(1..255));
-        granted += usize::from(mesh.ask(1, of("greedy", address)).is_ok());
-        mesh.release(1, &address.to_string());
-        mesh.advance(Duration::from_millis(100));
+    for mode in [RecoveryMode::Available, RecoveryMode::Strict] {
+        let (mut mesh, mut random) = (mesh(4, 4), fastrand::Rng::with_seed(1));
+        mesh.nodes.iter_mut().for_each(|node| node.ipam.set_recovery_mode(mode));
+        let of = |namespace: &str, address| LeaseRequest { namespace: namespace.to_owned(), ..request(address) };
+        let fixed = mesh.lease(0, "first").unwrap();
+        mesh.release(0, "first");
+        let mut granted = 0;
+        for _ in 0..600 {
+            let address = Ipv4Addr::new(10, random.u8(32..48), random.u8(1..), random.u8(1..255));
+            granted += usize::from(mesh.ask(1, of("greedy", address)).is_ok());
+            mesh.release(1, &address.to_string());
+            mesh.advance(Duration::from_millis(100));
+        }
+        assert_eq!(mesh.ask(1, of("shop", fixed)), Ok(fixed), "{mode:?}, after {granted} scattered claims");
+        assert_eq!((granted, (0..4).map(|node| mesh.owned(node)).sum::<u64>()), (600, 1 << 20), "{mode:?}");
+
+        let [settled, later] = [(); 2].map(|()| {
+            (0..60).for_each(|_| mesh.advance(Duration::from_secs(1)));
+            mesh.nodes.iter().map(|node| node.published.clone()).collect::<Vec<_>>()
+        });
+        assert!(settled == later, "{mode:?}: blocks keep moving");
     }
-    assert_eq!(mesh.ask(1, of("shop", fixed)), Ok(fixed), "after {granted} scattered claims");
-    assert_eq!((granted, (0..4).map(|node| mesh.owned(node)).sum::<u64>()), (600, 1 << 20));
 }
 
 #[test]

@@ -96,6 +96,12 @@ fn a_transfer_that_a_node_without_blocks_declines_returns_to_its_donor() {
     replay(Schedule::generate(FaultModel::Safe, 7_024_692_909_031_295, 500));
 }
 
+/// In this schedule a newcomer that has heard of no other node removes a peer that has accepted a transfer.
+#[test]
+fn a_removal_by_a_node_without_the_ring_causes_no_duplicate() {
+    replay(Schedule::generate(FaultModel::Safe, 7_024_717_258_218_901, 500));
+}
+
 #[test]
 fn one_rollback_causes_no_duplicate() {
     let stats = run_all(Settings::STRICT, FaultModel::OneRollback, rollback_schedules(), 250);

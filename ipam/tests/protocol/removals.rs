@@ -133,3 +133,57 @@ fn an_open_transfer_returns_if_gossip_lacks_the_recipients_last_round() {
         world.assert_invariants();
     }
 }
+
+/// Lets a newcomer accept a block and commit its record, while its donor receives neither the receipt nor gossip.
+fn accept_unnoticed(world: &mut World, founders: usize, recipient: usize) {
+    let has_accepted =
+        |world: &World| world.nodes[recipient].disk.deed.iter().any(|own| own.recorded && !own.deed.taken.is_empty());
+    world.update_all_members();
+    (0..founders).for_each(|founder| world.sync(recipient, founder));
+    (0..founders).for_each(|founder| world.sync(founder, recipient));
+    world.lease(recipient, "pod", REMOVAL_TIMEOUT);
+    for _ in 0..2000 {
+        if !has_accepted(world) {
+            world.advance(Duration::from_millis(10));
+            world.deliver();
+        }
+    }
+    assert!(has_accepted(world));
+    world.power_off(recipient);
+    (0..founders).for_each(|founder| world.nodes[founder].side = 2);
+    world.exchange();
+}
+
+/// The remover has heard of no other node, so the peer seems to own nothing.
+#[test]
+fn an_uninformed_remover_does_not_refuse_a_transfer_that_the_peer_accepted() {
+    for founders in [2, 5] {
+        let mut world = with_survivors(founders, &Vec::from_iter(0..founders));
+        let range = "10.9.0.0/24".parse().unwrap();
+        let (peer, remover) = (world.add(Init::Join, range, 1), world.add(Init::Join, range, 1));
+        world.exchange();
+        world.nodes[peer].side = 0;
+        accept_unnoticed(&mut world, founders, peer);
+        let block = world.nodes[peer].disk.deed.as_ref().unwrap().deed.taken[0].prefix;
+        world.run_for(35);
+        remove(&mut world, remover, peer, false);
+
+        world.nodes[remover].side = 2;
+        let is_reused = |world: &World| {
+            let owned = (0..founders).chain([remover]).flat_map(|node| world.ipam(node).parts_of(world.id(node)));
+            owned.into_iter().any(|part| part.contains(&block.addr()))
+        };
+        for _ in 0..60 {
+            if !is_reused(&world) {
+                world.run_for(1);
+            }
+        }
+        assert!(is_reused(&world), "{block} was not reclaimed");
+        let records = (0..founders).filter_map(|node| world.nodes[node].disk.wards.get(&world.id(peer)));
+        let writers: Vec<_> = records.filter_map(|ward| Some(ward.deed.as_ref()?.ballot.writer)).collect();
+        assert!(!writers.contains(&world.id(peer)), "the peer would recover {block} from its witnesses");
+        world.start(peer);
+        world.converge();
+        world.assert_invariants();
+    }
+}
