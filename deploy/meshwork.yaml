@@ -92,6 +92,11 @@ rules:
 - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch] }
 # Check that pod addresses do not overlap the Service CIDRs.
 - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list] }
+# Warn if the admission policy is missing. Without this rule, nodes do not warn.
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [validatingadmissionpolicies, validatingadmissionpolicybindings]
+  resourceNames: [meshwork]
+  verbs: [list]
 # Adopt the cluster's pod CIDR.
 - { apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy, kubeadm-config], verbs: [get] }
 ---
@@ -319,6 +324,15 @@ spec:
       # SELinux denies ordinary containers access to host resources.
       securityContext: { seLinuxOptions: { type: spc_t, level: s0 } }
       serviceAccountName: meshwork-policy
+      initContainers:
+      # In an upgrade, this pod may be replaced while the daemon is of a release without restricted sockets.
+      - name: link-socket
+        image: ghcr.io/meshwork/meshwork:0.1.0
+        imagePullPolicy: IfNotPresent
+        terminationMessagePolicy: FallbackToLogsOnError
+        command: [/bin/mesh-cluster, link-socket]
+        securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, seccompProfile: { type: RuntimeDefault }, capabilities: { drop: [ALL] } }
+        volumeMounts: [{ name: daemon-run, mountPath: /run/meshwork }]
       containers:
       - name: policy
         image: ghcr.io/meshwork/meshwork:0.1.0
@@ -353,86 +367,4 @@ spec:
       - { name: cache, hostPath: { path: /var/lib/meshwork/policy-cache, type: DirectoryOrCreate } }
       # Has a socket with only the controller's routes. The full socket would export that secret.
       - { name: run, hostPath: { path: /run/meshwork/sidecars/policy, type: DirectoryOrCreate } }
----
-# The rest needs Kubernetes 1.30. It limits what a node may write within the objects that its roles name.
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: meshwork
-  labels:
-    app.kubernetes.io/name: meshwork
-    app.kubernetes.io/version: "0.1.0"
-spec:
-  failurePolicy: Fail
-  matchConstraints:
-    resourceRules:
-    - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes/status] }
-    - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [secrets], resourceNames: [meshwork] }
-    - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [configmaps], resourceNames: [meshwork-ring, meshwork-addresses] }
-  matchConditions:
-  - name: by-a-node
-    expression: request.userInfo.username == 'system:serviceaccount:kube-system:meshwork'
-  variables:
-  # Untyped, because the kinds have different fields.
-  - { name: new, expression: dyn(object) }
-  - { name: old, expression: dyn(oldObject) }
-  - { name: isNode, expression: request.resource.resource == 'nodes' }
-  - { name: isSecret, expression: request.resource.resource == 'secrets' }
-  - { name: data, expression: "variables.new.?data.orValue({})" }
-  - { name: oldData, expression: "variables.old.?data.orValue({})" }
-  - { name: changed, expression: "variables.data.filter(key, variables.data[?key] != variables.oldData[?key])" }
-  # The key `join` holds a token that has not been redeemed. CEL cannot decode base64, so the pattern is the token's prefix
-  # in its three alignments.
-  - name: isJoining
-    expression: >-
-      variables.oldData[?'join'].orValue('').matches('bWVzaHdvcmsrdG9rZW4r|ZXNod29yayt0b2tl|c2h3b3JrK3Rva2Vu') &&
-      !('join-settings' in variables.oldData && 'secret' in variables.oldData)
-  validations:
-  - message: a Meshwork node may not change labels, annotations, finalizers or owners
-    reason: Forbidden
-    expression: >-
-      ['labels', 'annotations', 'finalizers', 'ownerReferences'].all(field,
-      variables.new.metadata[?field] == variables.old.metadata[?field])
-  # The API server adds the name to every pod's token, unless its feature ServiceAccountTokenPodNodeInfo is off.
-  - message: a Meshwork node may change only the Node that its token names
-    reason: Forbidden
-    expression: >-
-      !variables.isNode ||
-      request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([request.name]) == [request.name]
-  - message: a Meshwork node may change only the condition NetworkUnavailable
-    reason: Forbidden
-    expression: >-
-      !variables.isNode ||
-      [variables.new.status, variables.old.status].all(status, status.all(field,
-      field == 'conditions' || variables.new.status[?field] == variables.old.status[?field])) &&
-      variables.new.status.?conditions.orValue([]).filter(one, one.type != 'NetworkUnavailable') ==
-      variables.old.status.?conditions.orValue([]).filter(one, one.type != 'NetworkUnavailable')
-  - message: a Meshwork node may change only the field data
-    reason: Forbidden
-    expression: "['immutable', 'binaryData'].all(field, variables.new[?field] == variables.old[?field])"
-  # A Secret without the key `secret` or `join-settings` would count as joining again.
-  - message: a Meshwork node may not delete keys
-    reason: Forbidden
-    expression: variables.isNode || request.name == 'meshwork-addresses' || variables.oldData.all(key, key in variables.data)
-  - message: a Meshwork node may write only the keys entry and network
-    reason: Forbidden
-    expression: variables.isNode || request.name != 'meshwork-ring' || variables.changed.all(key, key in ['entry', 'network'])
-  # W10= is an empty list.
-  - message: a Meshwork node may only redeem a token, replace existing secrets and clear the key join
-    reason: Forbidden
-    expression: >-
-      !variables.isSecret || variables.changed.all(key,
-      key in ['secret', 'replaced-key-ids'] ||
-      key in ['join-claim', 'join-settings', 'cluster-secrets'] && variables.isJoining ||
-      key == 'join' && variables.data[key] == '' ||
-      key == 'accepted' && variables.oldData[?key].orValue('') != '' ||
-      key == 'cluster-secrets' && variables.oldData[?key].orValue('W10=') != 'W10=')
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: meshwork
-  labels:
-    app.kubernetes.io/name: meshwork
-    app.kubernetes.io/version: "0.1.0"
-spec: { policyName: meshwork, validationActions: [Deny] }
+      - { name: daemon-run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }

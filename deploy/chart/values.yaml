@@ -23,6 +23,8 @@ imports: false
 #   MESHD_IPAM_RANGE: 10.48.0.0/12
 #   MESHD_ENCRYPTION: trusted
 #   MESHD_TRUSTED_SUBNET: 192.0.2.0/24
+#   MESHD_CLUSTER_RANGE: b=10.64.0.0/12,b=fd4d:6573:6878::/48
+#   MESHD_REMOTE_DIAGNOSTICS: "off"
 settings: {}
 
 # Log format of all containers: text (the default) or json.
@@ -115,7 +117,7 @@ privileged: false
 # the containers can then read the mesh secret.
 restrictedSockets: true
 
-# Limit what nodes may write to the API server, on Kubernetes 1.30 and later.
+# Limit what nodes may write to the API server, on Kubernetes 1.30 and later. false also ends the warning that the policy is missing.
 admissionPolicy: true
 
 policy:

@@ -5,8 +5,6 @@ use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use meshwork_api::quota::may_hold;
-
 use crate::tenants::Tenants;
 
 /// Counts the permits in use.
@@ -14,6 +12,8 @@ use crate::tenants::Tenants;
 pub(crate) struct ConcurrencyLimit {
     max: usize,
     max_per_client: usize,
+    /// What several namespaces divide.
+    shared: usize,
     tenants: Arc<Tenants>,
     taken: Mutex<Taken>,
 }
@@ -33,9 +33,9 @@ pub(crate) struct Permit {
 }
 
 impl ConcurrencyLimit {
-    /// Creates a limiter with a total and a per-client maximum.
-    pub(crate) fn new(max: usize, max_per_client: usize, tenants: Arc<Tenants>) -> Arc<Self> {
-        Arc::new(Self { max, max_per_client, tenants, taken: Mutex::default() })
+    /// Creates a limiter with a total and a per-client maximum. Several namespaces together get at most `shared` permits.
+    pub(crate) fn new(max: usize, max_per_client: usize, shared: usize, tenants: Arc<Tenants>) -> Arc<Self> {
+        Arc::new(Self { max, max_per_client, shared, tenants, taken: Mutex::default() })
     }
 
     /// Acquires a permit; `None` if a limit is reached.
@@ -45,11 +45,10 @@ impl ConcurrencyLimit {
         if taken.all >= self.max || its >= self.max_per_client {
             return None;
         }
-        let namespace = self.tenants.namespace_of(client);
+        let (namespace, namespaces) = self.tenants.namespace_of(client);
         if let Some(namespace) = &namespace {
             let own = taken.by_namespace.get(namespace).copied().unwrap_or(0);
-            // The last quarter stays for the host. One namespace then cannot occupy all upstream sockets either.
-            if !may_hold(self.max / 4 * 3, taken.by_namespace.values().sum::<usize>() - own, own + 1) {
+            if namespaces > 1 && !self.leaves_room(&taken, own + 1, namespaces) {
                 self.tenants.note_refusal(client);
                 return None;
             }
@@ -58,6 +57,17 @@ impl ConcurrencyLimit {
         taken.all += 1;
         taken.by_client.insert(client, its + 1);
         Some(Permit { limit: Arc::clone(self), client, namespace })
+    }
+
+    /// Whether a namespace that grows to `own` permits leaves a margin for the host and for each namespace that has fewer.
+    /// The margins total at most a quarter. Permits are short-lived, so busy namespaces converge on equal shares.
+    fn leaves_room(&self, taken: &Taken, own: usize, namespaces: usize) -> bool {
+        let margin = (self.shared / (4 * namespaces).max(16)).max(1);
+        let larger = taken.by_namespace.values().filter(|count| **count >= own).count();
+        let margins = (namespaces.saturating_sub(larger) * margin).min(self.shared / 4);
+        // A namespace needs no margin of others to reach its own.
+        let margins = if own <= margin { 0 } else { margins };
+        taken.by_namespace.values().sum::<usize>() + margins < self.shared
     }
 
     fn taken(&self) -> MutexGuard<'_, Taken> {
@@ -89,7 +99,7 @@ mod tests {
 
     #[test]
     fn one_client_cannot_exhaust_the_limit() {
-        let limit = ConcurrencyLimit::new(3, 2, Arc::default());
+        let limit = ConcurrencyLimit::new(3, 2, 3, Arc::default());
         let [one, other]: [IpAddr; 2] = [[10, 32, 0, 2].into(), [10, 32, 0, 3].into()];
         let taken = [limit.take(one), limit.take(one)];
         assert!(taken.iter().all(Option::is_some) && limit.take(one).is_none());
@@ -101,18 +111,45 @@ mod tests {
         assert_eq!(limit.taken().by_client.len(), 0);
     }
 
+    fn address(last: u8) -> IpAddr {
+        [10, 32, 0, last].into()
+    }
+
+    /// A limit of 256 on a node whose pods 0 to 99 belong to `greedy`, and pod 100 to `last`.
+    fn limit_with(last: &str) -> Arc<ConcurrencyLimit> {
+        let tenants = Arc::<Tenants>::default();
+        tenants.set((0..=100).map(|pod| (address(pod), if pod == 100 { last } else { "greedy" }, "pod")));
+        ConcurrencyLimit::new(256, 256, 256, tenants)
+    }
+
+    fn take_all(limit: &Arc<ConcurrencyLimit>, pod: u8) -> Vec<Permit> {
+        std::iter::from_fn(|| limit.take(address(pod))).collect()
+    }
+
+    #[test]
+    fn a_nodes_only_namespace_can_use_the_whole_limit() {
+        let limit = limit_with("greedy");
+        assert_eq!((take_all(&limit, 0).len(), limit.tenants.overflows()), (256, Vec::new()));
+    }
+
     #[test]
     fn a_namespace_with_many_pods_leaves_room_for_another() {
-        let (tenants, address) = (Arc::<Tenants>::default(), |last: u8| IpAddr::from([10, 32, 0, last]));
-        tenants.set((0..=100).map(|last| (address(last), if last == 100 { "shop" } else { "greedy" }, "pod")));
-        let limit = ConcurrencyLimit::new(256, 16, Arc::clone(&tenants));
-        let held = Vec::from_iter((0..100).flat_map(|last| [last; 16]).filter_map(|last| limit.take(address(last))));
-        assert_eq!(
-            (held.len(), (0..16).map(|_| limit.take(address(100))).collect::<Option<Vec<_>>>().is_some()),
-            (96, true)
-        );
-        assert!(tenants.overflows().iter().map(|overflow| &overflow.namespace).eq(["greedy"]));
-        drop(held);
+        let limit = limit_with("shop");
+        let mut greedy = take_all(&limit, 0);
+        assert_eq!((greedy.len(), take_all(&limit, 1).len()), (224, 0));
+        assert!(limit.tenants.overflows().iter().all(|overflow| overflow.namespace == "greedy"));
+        assert_eq!(limit.tenants.overflows().len(), 1);
+        let mut shop = take_all(&limit, 100);
+        assert_eq!((shop.len(), take_all(&limit, 200).len()), (16, 16), "the host has a margin too");
+
+        // The larger namespace asks first for each permit that it returns.
+        for _ in 0..256 {
+            greedy.pop();
+            greedy.extend(take_all(&limit, 0));
+            shop.extend(take_all(&limit, 100));
+        }
+        assert!(shop.len() >= 112 && greedy.len() >= 112, "{} and {}", shop.len(), greedy.len());
+        drop((greedy, shop));
         assert!(limit.taken().by_namespace.is_empty());
     }
 }

@@ -29,6 +29,7 @@ use crate::handler::Handler;
 use crate::metrics::Metrics;
 use crate::question::{Fault, Key, Question, refuse};
 use crate::tenants::Tenants;
+use crate::upstream::MAX_QUERIES;
 use crate::zones::ZoneName;
 
 /// Time to wait for an upstream server before serving a stale answer (RFC 8767, 5).
@@ -101,7 +102,8 @@ impl Responder {
     pub(crate) fn new(handler: Handler) -> Self {
         let (access, metrics, cache) = (Access::default(), Metrics::default(), Mutex::default());
         let tenants = Arc::<Tenants>::default();
-        let waiting = ConcurrencyLimit::new(MAX_PENDING, MAX_PENDING_PER_CLIENT, Arc::clone(&tenants));
+        // Further lookups queue for an upstream socket, where one namespace would delay the others.
+        let waiting = ConcurrencyLimit::new(MAX_PENDING, MAX_PENDING_PER_CLIENT, MAX_QUERIES, Arc::clone(&tenants));
         Self { handler, access, tenants, metrics, cache, rotation: AtomicU64::new(0), waiting }
     }
 
@@ -158,7 +160,13 @@ impl Responder {
             self.metrics.question(zone, question.key.kind(), answer.code, answer.is_empty());
             return Outcome::Written;
         }
-        let Some(permit) = self.waiting.take(from) else { return self.refuse(message, ResponseCode::ServFail, out) };
+        let Some(permit) = self.waiting.take(from) else {
+            let Some((answer, zone)) = stale else { return self.refuse(message, ResponseCode::ServFail, out) };
+            answer.write(&question, form(Ttl::Fixed(crate::cache::STALE_TTL)), out);
+            self.metrics.stale();
+            self.metrics.question(zone, question.key.kind(), answer.code, answer.is_empty());
+            return Outcome::Written;
+        };
         let (message, responder) = (message.to_vec(), Arc::clone(self));
         Outcome::Later(Box::pin(async move {
             let _permit = permit;

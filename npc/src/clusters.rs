@@ -155,6 +155,17 @@ mod tests {
     }
 
     #[test]
+    fn a_namespace_that_needs_too_many_label_keys_is_reported_only_beside_another_cluster() {
+        let selecting = |count: usize| {
+            let labels = Vec::from_iter((0..count).map(|number| format!(r#""key-{number}": "x""#))).join(", ");
+            cluster("west", "db", "10.1.0.1", &from("east", "web").replace(r#""app": "web""#, &labels))
+        };
+        let joined = |count| Clusters::joined(selecting(count), vec![cluster("east", "web", "10.2.0.1", "")]).own;
+        assert_eq!((joined(64).label_overflows(), selecting(65).label_overflows()), (Vec::new(), Vec::new()));
+        assert!(joined(65).label_overflows().iter().map(|overflow| &overflow.name).eq(["shop"]));
+    }
+
+    #[test]
     fn ambiguous_pods_are_reported() {
         let worlds = ["west", "east"].map(|name| cluster(name, "db", "10.1.0.1", r#""ingress": []"#));
         let [west, mut east] = worlds;

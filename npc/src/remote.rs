@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use meshwork_api::policy::MeshPod;
-use meshwork_api::quota::fair_order;
+use meshwork_api::quota::{Overflow, fair_order};
 use meshwork_wire::labels::LabelKeys;
 
 use crate::labels::{LabelSelector, PartlyKnown, all};
@@ -117,6 +117,29 @@ impl World {
     /// The label keys that policies need from other clusters. Cluster-wide policies come first, and namespaces share the rest.
     #[must_use]
     pub fn asked_labels(&self) -> LabelKeys {
+        let [pods, namespaces] = self.wanted_keys().each_ref().map(fair_keys);
+        LabelKeys { pods, namespaces }
+    }
+
+    /// The Namespaces whose policies need keys beyond [`Self::asked_labels`], if other clusters have pods.
+    #[must_use]
+    pub fn label_overflows(&self) -> Vec<Overflow> {
+        if self.remote_pods().next().is_none() {
+            return Vec::new();
+        }
+        let refused = self.wanted_keys().into_iter().flat_map(|wanted| {
+            let asked = fair_keys(&wanted);
+            wanted.into_iter().filter(move |(_, key)| !is_implicit(key) && !asked.contains(*key))
+        });
+        let message = format!(
+            "some rules of its network policies deny pods of other clusters, because it has used up its share of the \
+             {MAX_KEYS} label keys that those clusters answer; select on fewer keys"
+        );
+        Overflow::of_cluster("Namespace", refused.map(|(namespace, _)| (namespace, namespace)), &message)
+    }
+
+    /// The keys of pod labels and of namespace labels that policies select on, each with the policy's namespace.
+    fn wanted_keys(&self) -> [BTreeSet<(&str, &str)>; 2] {
         let (mut pods, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
         for (name, policy) in &self.policies {
             let owner = name.namespace.as_deref().unwrap_or_default();
@@ -126,7 +149,7 @@ impl World {
                 namespaces.extend(demands.map(|demand| (owner, demand.name())));
             }
         }
-        LabelKeys { pods: fair_keys(pods), namespaces: fair_keys(namespaces) }
+        [pods, namespaces]
     }
 
     /// The number of pods per cluster whose selection depends on unknown labels.
@@ -186,9 +209,9 @@ fn remote_selectors(policy: &Policy) -> impl Iterator<Item = (&PodSelector, Acti
 }
 
 /// Chooses the keys that other clusters will answer, given each with the namespace that needs it.
-fn fair_keys(wanted: BTreeSet<(&str, &str)>) -> BTreeSet<String> {
+fn fair_keys(wanted: &BTreeSet<(&str, &str)>) -> BTreeSet<String> {
     let cost = |key: &str| (key.len() + 1).max(MAX_KEY_BYTES / MAX_KEYS);
-    let wanted = wanted.into_iter().filter(|(_, key)| !is_implicit(key));
+    let wanted = wanted.iter().copied().filter(|(_, key)| !is_implicit(key));
     let mut wanted = fair_order(wanted, |(namespace, key)| (*namespace, cost(key)));
     wanted.sort_by_key(|(namespace, _)| !namespace.is_empty());
     let (mut keys, mut room) = (BTreeSet::new(), MAX_KEY_BYTES);
@@ -210,7 +233,7 @@ mod tests {
         let wanted =
             short.iter().map(|key| ("greedy", key.as_str())).chain([("shop", "example.com/tier"), ("", "zone")]);
         let mut accepted = LabelKeys::default();
-        accepted.add(LabelKeys { pods: fair_keys(wanted.collect()), ..LabelKeys::default() });
+        accepted.add(LabelKeys { pods: fair_keys(&wanted.collect()), ..LabelKeys::default() });
         assert!(accepted.pods.contains("example.com/tier") && accepted.pods.contains("zone"));
         assert_eq!(accepted.pods.len(), MAX_KEYS);
     }

@@ -3,6 +3,7 @@
 //! [`daemon`] starts the process. [`node`] is the event loop that connects these components:
 //!
 //! - `membership`: the gossip replica, peer records, trust and removals
+//! - `access`: who may write each store, send each IPAM message and call each method
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
 //! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use meshwork_state::{ExportedService, KnownPeer, NodeState, StateError, Switch, WriteFailure};
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::RevocationRecord;
@@ -34,6 +35,7 @@ pub(crate) struct Restored {
     pub(crate) dns_records: BTreeMap<String, Vec<NameRecord>>,
     pub(crate) exports: BTreeMap<String, Vec<ExportedService>>,
     pub(crate) revocations: BTreeMap<String, RevocationRecord>,
+    pub(crate) cluster_ranges: BTreeMap<String, Ipv4Net>,
     /// The encoded catalog of pools.
     pub(crate) pools: Option<Vec<u8>>,
     pub(crate) exposed: bool,
@@ -54,6 +56,7 @@ impl Restored {
             dns_records: logged("the static DNS records", state.names()).unwrap_or_default(),
             exports: logged("the service exports", state.offers()).unwrap_or_default(),
             revocations: logged("the revoked clusters; peers will resend them", state.cut_offs()).unwrap_or_default(),
+            cluster_ranges: logged("the ranges of other clusters", state.cluster_ranges()).unwrap_or_default(),
             pools: logged("the pools; peers will resend them", state.pools()).flatten(),
             exposed: logged("whether the host is exposed; hiding it", state.is_on(Switch::Exposed)).unwrap_or(false),
             policy_controller: logged("whether mesh-npc is in use; pods will wait for it", controller).unwrap_or(true),
@@ -75,6 +78,8 @@ pub(crate) enum Update {
     /// Replaces the exports of a source.
     Exports(String, Vec<ExportedService>),
     Revocation(String, RevocationRecord),
+    /// Replaces the ranges in which restricted clusters were first seen.
+    ClusterRanges(BTreeMap<String, Ipv4Net>),
     Switch(Switch, bool),
 }
 
@@ -93,6 +98,7 @@ impl Update {
             Self::DnsRecords(name, records) => state.set_name(&name, &records),
             Self::Exports(source, exports) => state.set_offer(&source, &exports),
             Self::Revocation(cluster, record) => state.set_cut_off(&cluster, &record),
+            Self::ClusterRanges(ranges) => state.set_cluster_ranges(&ranges),
             Self::Switch(switch, on) => state.set(switch, on),
         }
     }

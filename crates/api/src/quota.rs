@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Objects reported per quota. Each costs a Kubernetes event.
 const MAX_OBJECTS: usize = 32;
 
-/// Namespaces per quota that get a line in `meshctl status`.
+/// Namespaces per quota that get a line of their own in `meshctl status`. The others share one.
 const MAX_WARNINGS: usize = 4;
 
 /// Orders items so that every prefix is max-min fair between namespaces. `demand` gives an item's namespace and cost.
@@ -97,13 +97,19 @@ impl Overflow {
         for one in overflows {
             by_quota.entry(&one.message).or_default().entry(&one.namespace).or_default().push(one);
         }
-        let line = |objects: Vec<&Self>| {
+        let line = |objects: &Vec<&Self>| {
             let Self { kind, namespace, name, message, .. } = objects.first()?;
             let name = if kind == "Namespace" { name.clone() } else { format!("{namespace}/{name}") };
             let others = if objects.len() > 1 { " and others" } else { "" };
             Some(format!("{kind} {name}{others}: {message}"))
         };
-        by_quota.into_values().flat_map(|quota| quota.into_values().take(MAX_WARNINGS)).filter_map(line).collect()
+        let mut lines = Vec::new();
+        for (message, quota) in by_quota {
+            lines.extend(quota.values().take(MAX_WARNINGS).filter_map(line));
+            let further = Vec::from_iter(quota.keys().copied().skip(MAX_WARNINGS));
+            lines.extend((!further.is_empty()).then(|| format!("objects in {}: {message}", further.join(", "))));
+        }
+        lines
     }
 }
 
@@ -143,5 +149,7 @@ mod tests {
         let overflows = Overflow::of_node("Pod", objects, "full");
         assert_eq!(overflows.len(), MAX_OBJECTS);
         assert_eq!(Overflow::warnings(&overflows), ["Pod a/0 and others: full", "Pod b/web: full"]);
+        let many = Overflow::of_node("Pod", ["a", "b", "c", "d", "e", "f"].map(|namespace| (namespace, "web")), "full");
+        assert_eq!(Overflow::warnings(&many)[3..], ["Pod d/web: full", "objects in e, f: full"]);
     }
 }

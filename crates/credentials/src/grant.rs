@@ -33,8 +33,11 @@ impl Grant {
     /// # Errors
     /// It is too large or malformed.
     pub fn parse_any(json: &[u8]) -> Result<Tenure<Self>, &'static str> {
-        let (full, is_ephemeral) = FullGrant::parse(json)?.into_parts();
-        Ok(Tenure::new(full.grant, is_ephemeral))
+        let grant =
+            (json.len() <= MAX_GRANT_BYTES).then(|| serde_json::from_slice::<Tenure<Self>>(json).ok()).flatten();
+        grant
+            .filter(|grant| grant.get().is_valid())
+            .ok_or("the mesh sent invalid credentials; install the same version on both sides")
     }
 
     fn is_valid(&self) -> bool {
@@ -42,36 +45,6 @@ impl Grant {
         self.cluster_secrets.len() <= MAX_CLUSTER_SECRETS
             && self.cluster_secrets.iter().all(|shared| shared.cluster.is_some())
             && secrets.all(|shared| Secret::parse_hex(&shared.secret).is_ok())
-    }
-}
-
-/// A grant with the settings that were added later. Earlier releases ignore those.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct FullGrant {
-    /// The secrets and the other settings.
-    #[serde(flatten)]
-    pub grant: Grant,
-    /// The values of `--cluster-range`, which confine the holders of [`Grant::cluster_secrets`].
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub cluster_ranges: Vec<String>,
-}
-
-impl FullGrant {
-    /// Combines the parts.
-    #[must_use]
-    pub const fn new(grant: Grant, cluster_ranges: Vec<String>) -> Self {
-        Self { grant, cluster_ranges }
-    }
-
-    /// Reads and validates the JSON form. The error never quotes it.
-    ///
-    /// # Errors
-    /// It is too large or malformed.
-    pub fn parse(json: &[u8]) -> Result<Tenure<Self>, &'static str> {
-        let full = (json.len() <= MAX_GRANT_BYTES).then(|| serde_json::from_slice::<Tenure<Self>>(json).ok()).flatten();
-        full.filter(|full| full.get().grant.is_valid())
-            .ok_or("the mesh sent invalid credentials; install the same version on both sides")
     }
 }
 
@@ -170,9 +143,7 @@ mod tests {
         let secret = SharedSecret { cluster: None, secret: "1b".repeat(32), replaces: vec![[1; 4]] };
         let grant = Grant { secret, cluster_secrets: Vec::new(), settings: JoinSettings::default() };
         for is_ephemeral in [false, true] {
-            let full = FullGrant::new(grant.clone(), vec!["b=10.64.0.0/12".to_owned()]);
-            let json = serde_json::to_vec(&Tenure::new(&full, is_ephemeral)).unwrap();
-            assert_eq!(FullGrant::parse(&json).unwrap().into_parts(), (full, is_ephemeral));
+            let json = serde_json::to_vec(&Tenure::new(&grant, is_ephemeral)).unwrap();
             assert_eq!(Grant::parse_any(&json).unwrap().into_parts(), (grant.clone(), is_ephemeral));
             assert_eq!(Grant::parse(&json).is_err(), is_ephemeral);
             // Earlier releases read it like this.

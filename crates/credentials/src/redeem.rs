@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use zeroize::Zeroizing;
 
-use crate::grant::{FullGrant, Grant, Tenure};
+use crate::grant::{Grant, Tenure};
 use crate::ledger::Claim;
 use crate::token::Token;
 
@@ -43,22 +43,14 @@ pub const VARIABLES: [&str; 6] =
 /// # Errors
 /// [`RedeemError`] names the cause. A token for ephemeral nodes is one.
 pub fn redeem(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Grant, RedeemError> {
-    redeem_full(token, claim, variables).map(|full| full.grant)
-}
-
-/// Like [`redeem`], with all settings.
-///
-/// # Errors
-/// As for [`redeem`].
-pub fn redeem_full(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<FullGrant, RedeemError> {
     redeem_any(token, claim, variables)?.permanent().map_err(|reason| RedeemError::Failed(reason.to_owned()))
 }
 
-/// Like [`redeem_full`], for a joiner that can be ephemeral.
+/// Like [`redeem`], for a joiner that can be ephemeral.
 ///
 /// # Errors
 /// [`RedeemError`] names the cause.
-pub fn redeem_any(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Tenure<FullGrant>, RedeemError> {
+pub fn redeem_any(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Tenure<Grant>, RedeemError> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let path = beside.unwrap_or_else(|| PathBuf::from(DAEMON));
     let output = run(&path, variables, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
@@ -66,7 +58,7 @@ pub fn redeem_any(token: &Token, claim: Claim, variables: &[(&str, String)]) -> 
     if !output.status.success() {
         return Err(RedeemError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
-    FullGrant::parse(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
+    Grant::parse_any(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
 }
 
 fn run(daemon: &Path, variables: &[(&str, String)], input: &[u8]) -> io::Result<std::process::Output> {

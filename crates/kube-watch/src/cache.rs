@@ -190,7 +190,9 @@ impl DiskCache {
     /// Removes a cache directory, or empties it if it is a mount point. A failure is logged.
     pub fn purge(directory: &Path) {
         if let Err(error) = fs::remove_dir_all(directory)
-            && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy)
+            && error.kind() != ErrorKind::NotFound
+            // The error for a mount point depends on whether its parent is read-only.
+            && !fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
         {
             tracing::warn!(%error, directory = %directory.display(), "cannot remove the cache; delete it manually");
         }

@@ -7,6 +7,7 @@
 //!
 //! Mesh secrets are separate files: see [`load_secret_files`] and [`create_secret`].
 
+mod cluster_ranges;
 mod compat;
 mod database;
 mod ephemeral;

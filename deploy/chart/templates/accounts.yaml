@@ -39,6 +39,13 @@ rules:
 {{- end }}
 # Check that pod addresses do not overlap the Service CIDRs.
 - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list] }
+{{- if ne (toString .Values.admissionPolicy) "false" }}
+# Warn if the admission policy is missing. Without this rule, nodes do not warn.
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [validatingadmissionpolicies, validatingadmissionpolicybindings]
+  resourceNames: [meshwork]
+  verbs: [list]
+{{- end }}
 # Adopt the cluster's pod CIDR.
 - { apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy, kubeadm-config], verbs: [get] }
 ---

@@ -3,7 +3,7 @@
 {{- $isAssumed := and (not ($apis.Has "apps/v1/DaemonSet")) (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}
 {{- $isServed := or ($apis.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy") $isAssumed -}}
 {{- if and $isServed (ne (toString .Values.admissionPolicy) "false") }}
-# The rest needs Kubernetes 1.30. It limits what a node may write within the objects that its roles name.
+# Limits what a node may write within the objects that its roles name. It needs Kubernetes 1.30.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -20,6 +20,21 @@ spec:
     spec:
       {{- include "node-pod" . | nindent 6 }}
       serviceAccountName: meshwork-policy
+      {{- if ne (toString .Values.restrictedSockets) "false" }}
+      initContainers:
+      # In an upgrade, this pod may be replaced while the daemon is of a release without restricted sockets.
+      - name: link-socket
+        image: {{ include "image" . }}
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        terminationMessagePolicy: FallbackToLogsOnError
+        command: [/bin/mesh-cluster, link-socket]
+        {{- with .Values.logFormat }}
+        env:
+        - { name: MESH_CLUSTER_LOG_FORMAT, value: {{ quote . }} }
+        {{- end }}
+        securityContext: { {{ include "confined" . }}, capabilities: { drop: [ALL] } }
+        volumeMounts: [{ name: daemon-run, mountPath: /run/meshwork }]
+      {{- end }}
       containers:
       - name: policy
         image: {{ include "image" . }}
@@ -58,4 +73,7 @@ spec:
       - { name: cache, hostPath: { path: /var/lib/meshwork/policy-cache, type: DirectoryOrCreate } }
       # Has a socket with only the controller's routes. The full socket would export that secret.
       - { name: run, hostPath: { path: {{ include "sidecar-directory" (list . "policy") }}, type: DirectoryOrCreate } }
+      {{- if ne (toString .Values.restrictedSockets) "false" }}
+      - { name: daemon-run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
+      {{- end }}
 {{- end }}

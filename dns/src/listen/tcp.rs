@@ -24,7 +24,8 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Accepts connections forever. Closes those from disallowed clients or over the limit.
 pub(super) async fn serve(listener: TcpListener, responder: Arc<Responder>) {
-    let limit = ConcurrencyLimit::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT, Arc::clone(&responder.tenants));
+    let tenants = Arc::clone(&responder.tenants);
+    let limit = ConcurrencyLimit::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT, MAX_CONNECTIONS, tenants);
     loop {
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,

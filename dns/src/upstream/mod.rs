@@ -31,7 +31,7 @@ use crate::resolv_conf::{Options, ResolvConf};
 use crate::zones::reply::Reply;
 
 /// Concurrent lookups per route. Each holds one socket.
-const MAX_QUERIES: usize = 512;
+pub(crate) const MAX_QUERIES: usize = 512;
 
 /// How often `resolv.conf` is read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);

@@ -51,6 +51,8 @@ pub(crate) enum Command {
     Follow(FollowArgs),
     /// Hand over this node's address blocks if the Node is being deleted (run before meshd stops)
     Leave(LeaveArgs),
+    /// Let mesh-npc reach a meshd of an earlier release, which serves no restricted socket (run before mesh-npc starts)
+    LinkSocket(LinkSocketArgs),
     /// Remove Meshwork's files from this host
     Uninstall(UninstallArgs),
     /// Test a connection between two pods (run by `kubectl meshwork migrate`)
@@ -147,6 +149,13 @@ pub(crate) struct LeaveArgs {
     #[command(flatten)]
     pub(crate) place: NodeArgs,
 
+    /// Control socket of the daemon
+    #[arg(long, env = "MESHD_SOCKET", value_name = "PATH", default_value = meshwork_api::model::DEFAULT_SOCKET)]
+    pub(crate) socket: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LinkSocketArgs {
     /// Control socket of the daemon
     #[arg(long, env = "MESHD_SOCKET", value_name = "PATH", default_value = meshwork_api::model::DEFAULT_SOCKET)]
     pub(crate) socket: PathBuf,

@@ -12,6 +12,7 @@
 //! - [`services`]: exports and imports Services
 //! - [`overflows`]: reports objects that exceed their namespace's share of a quota
 //! - [`leave`]: hands over address blocks before a node is deleted
+//! - [`link_socket`]: connects an upgraded policy controller to an earlier daemon
 //! - [`migration`]: supports `kubectl meshwork migrate` on the node
 //! - [`uninstall`]: removes the installed files
 
@@ -22,6 +23,7 @@ mod error;
 mod files;
 mod flags;
 mod leave;
+mod link_socket;
 mod migration;
 mod network;
 mod overflows;
@@ -71,6 +73,7 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
             Command::Elect(args) => elect::answer(connect(server()?).await?.client, &args).await,
             Command::Follow(args) => reconcile::run(connect(server()?).await?, Monitor::new(&server()?), args).await,
             Command::Leave(args) => leave::leave(connect(server()?).await?.client, &args).await,
+            Command::LinkSocket(args) => link_socket::link(&args),
             Command::Probe(args) => migration::probe::run(&args).await,
             Command::RemoveCni(args) => migration::remove::run(&args),
             Command::Uninstall(args) => uninstall::uninstall(&args).await,

@@ -57,7 +57,12 @@ pub(crate) async fn agree(
                     (stored.family, stored.restricts_namespaces) = (None, false);
                     stored
                 }
-                Ok(stored) if stored.ranges == local.ranges => break local,
+                // Unlike a range, this default can change. A copy may predate the correction above, or have lost it in a rollback.
+                Ok(stored) if stored.ranges == local.ranges => {
+                    let mut local = local;
+                    local.restricts_namespaces = stored.restricts_namespaces;
+                    break local;
+                }
                 _ => {
                     tracing::warn!(
                         stored,

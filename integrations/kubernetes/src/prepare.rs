@@ -66,8 +66,6 @@ struct Settings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     cluster_secret: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    cluster_range: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     ipam_range: Vec<IpNet>,
     ip_family: Option<Family>,
     node_encryption_api_port: Option<u16>,
@@ -196,7 +194,6 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
         // After all requests, so that an outage leaves the files that the cached settings refer to.
         secret_file: write_secrets(&secrets, &args.state_dir)?,
         cluster_secret: write_cluster_secrets(&secrets, &args.state_dir)?,
-        cluster_range: secrets.cluster_ranges.clone(),
         joined,
     };
     let text = toml::to_string(&settings).map_err(|error| ClusterError::Entry(error.to_string()))?;
@@ -296,7 +293,6 @@ mod tests {
             service_range: vec!["10.96.0.0/16".into()],
             secret_file: vec!["/s".into()],
             cluster_secret: Vec::new(),
-            cluster_range: Vec::new(),
             ipam_range: Vec::new(),
             ip_family: None,
             node_encryption_api_port: None,

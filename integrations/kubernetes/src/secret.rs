@@ -45,20 +45,11 @@ pub(crate) struct Secrets {
     /// Set if the cluster has joined with a token.
     pub(crate) granted: Option<JoinSettings>,
     pub(crate) of_other_clusters: Vec<SharedSecret>,
-    /// The ranges to which those clusters are confined.
-    pub(crate) cluster_ranges: Vec<String>,
 }
 
 impl Secrets {
     fn new(used: Secret, accepted: Option<Secret>) -> Self {
-        Self {
-            used,
-            accepted,
-            invitation: None,
-            granted: None,
-            of_other_clusters: Vec::new(),
-            cluster_ranges: Vec::new(),
-        }
+        Self { used, accepted, invitation: None, granted: None, of_other_clusters: Vec::new() }
     }
 }
 
@@ -78,15 +69,10 @@ pub(crate) async fn of_cluster(client: Client, namespace: &str, file: &Path) -> 
         match read(&found).map_err(ClusterError::Secret)? {
             Some(secrets) => {
                 let (granted, of_other_clusters) = (token::settings(&found)?, token::cluster_secrets(&found)?);
-                let cluster_ranges = token::json_value(&found, token::CLUSTER_RANGES)?.unwrap_or_default();
                 let replaced: Vec<KeyId> = token::json_value(&found, REPLACED)?.unwrap_or_default();
                 // After a rotation, either this node or the Secret may lag.
                 let own = own.filter(|own| !replaced.contains(&own.key_id()) && !has_rotated(file, &secrets.used));
-                return agree(
-                    Secrets { invitation, granted, of_other_clusters, cluster_ranges, ..secrets },
-                    own.as_ref(),
-                    file,
-                );
+                return agree(Secrets { invitation, granted, of_other_clusters, ..secrets }, own.as_ref(), file);
             }
             None if invitation.is_none() && std::mem::take(&mut waits) => {
                 tokio::time::sleep(HEAD_START).await;

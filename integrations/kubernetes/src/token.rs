@@ -4,9 +4,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
 use kube::Client;
 use meshwork_api::credentials::SharedSecret;
-use meshwork_credentials::grant::{FullGrant, Grant, JoinSettings};
+use meshwork_credentials::grant::{Grant, JoinSettings};
 use meshwork_credentials::ledger::Claim;
-use meshwork_credentials::redeem::{VARIABLES, redeem_full};
+use meshwork_credentials::redeem::{VARIABLES, redeem};
 use meshwork_credentials::token::Token;
 use meshwork_identity::Secret;
 use serde::de::DeserializeOwned;
@@ -24,9 +24,6 @@ const SETTINGS: &str = "join-settings";
 
 /// Key of the other clusters' secrets, as JSON.
 pub(crate) const CLUSTER_SECRETS: &str = "cluster-secrets";
-
-/// Key of the values of `--cluster-range`, as JSON.
-pub(crate) const CLUSTER_RANGES: &str = "cluster-ranges";
 
 pub(crate) fn value<'a>(object: &'a SecretObject, key: &str) -> Option<&'a [u8]> {
     Some(&object.data.as_ref()?.get(key)?.0)
@@ -82,11 +79,9 @@ pub(crate) async fn advance(
     let mut configured = daemon_variables(client, namespace).await?;
     let unset = VARIABLES.into_iter().filter(|name| std::env::var_os(name).is_none());
     let variables: Vec<_> = unset.filter_map(|name| Some((name, configured.remove(name)?))).collect();
-    let grant = tokio::task::spawn_blocking(move || redeem_full(&token, claim, &variables))
-        .await
-        .map_err(std::io::Error::other)?;
-    let FullGrant { grant: Grant { secret, cluster_secrets, settings }, cluster_ranges, .. } =
-        grant.map_err(|error| ClusterError::Token(error.to_string()))?;
+    let grant =
+        tokio::task::spawn_blocking(move || redeem(&token, claim, &variables)).await.map_err(std::io::Error::other)?;
+    let Grant { secret, cluster_secrets, settings } = grant.map_err(|error| ClusterError::Token(error.to_string()))?;
     let stored = value(object, USED).and_then(|text| Secret::parse_hex(&String::from_utf8_lossy(text)).ok());
     let is_same_mesh = |old: &Secret| *old.to_hex() == secret.secret || secret.replaces.contains(&old.key_id());
     if !stored.iter().chain(own).all(is_same_mesh) {
@@ -96,7 +91,6 @@ pub(crate) async fn advance(
     set(&mut next, REPLACED, json!(secret.replaces).to_string());
     set(&mut next, USED, secret.secret);
     set(&mut next, CLUSTER_SECRETS, json!(cluster_secrets).to_string());
-    set(&mut next, CLUSTER_RANGES, json!(cluster_ranges).to_string());
     set(&mut next, SETTINGS, json!(settings).to_string());
     Ok(Some(next))
 }

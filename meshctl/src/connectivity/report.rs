@@ -56,7 +56,7 @@ pub(super) enum NodeState {
     Failed,
     /// It has no endpoints and is only pinged.
     Outdated,
-    /// The same, because it does not trust this cluster.
+    /// The same, because it refuses tests from this node.
     Forbidden,
     Dead,
     Refused,
@@ -115,7 +115,7 @@ impl Report {
                 NodeState::Tested => (Verdict::Passed, "created"),
                 NodeState::Failed | NodeState::Dead => (Verdict::Failed, node.reason.as_str()),
                 NodeState::Outdated => (Verdict::Skipped, "the node is too old, so it is only pinged"),
-                _ => (Verdict::Skipped, "the node does not trust this cluster, so it is only pinged"),
+                _ => (Verdict::Skipped, "the node refuses tests from this one, so it is only pinged"),
             };
             rows.push(Row {
                 from: node.name.clone(),

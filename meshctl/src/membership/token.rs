@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use data_encoding::HEXLOWER;
 use meshwork_api::credentials::SharedSecret;
-use meshwork_credentials::grant::{FullGrant, Grant};
+use meshwork_credentials::grant::Grant;
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::redeem::redeem_any;
 use meshwork_credentials::token::Token;
@@ -21,7 +21,7 @@ pub(super) fn expand(
     arguments: &JoinArguments,
     token: &Token,
 ) -> anyhow::Result<(JoinArguments, String)> {
-    let (FullGrant { grant: Grant { secret, cluster_secrets, settings }, cluster_ranges, .. }, is_ephemeral) =
+    let (Grant { secret, cluster_secrets, settings }, is_ephemeral) =
         redeem_any(token, claim(paths)?, &[])?.into_parts();
     if let (Some(named), Some(given)) = (&settings.cluster, &arguments.cluster)
         && named != given
@@ -38,12 +38,7 @@ pub(super) fn expand(
     let settings = settings.with_ranges(&arguments.ipam_range);
     let other_ranges = settings.other_ranges.iter().map(ToString::to_string).collect();
     let mut lines = String::new();
-    for (key, values) in [
-        ("other-range", other_ranges),
-        ("ipam-pool", settings.pools),
-        ("cluster-secret", files),
-        ("cluster-range", cluster_ranges),
-    ] {
+    for (key, values) in [("other-range", other_ranges), ("ipam-pool", settings.pools), ("cluster-secret", files)] {
         if !values.is_empty() {
             lines += &format!("{key} = {}\n", serde_json::to_string(&values)?);
         }

@@ -19,6 +19,7 @@ use meshwork_api::model::{ErrorBody, ErrorDetail, Path, Paths, Status};
 use meshwork_api::policy::{
     MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyList, controller_socket,
 };
+use meshwork_api::quota::Overflow;
 use meshwork_api::socket;
 use meshwork_api::trace::{PacketQuery, PacketVerdicts, PolicyVerdict};
 use meshwork_npc::packet::protocol;
@@ -70,6 +71,7 @@ async fn serve(api: UnixListener, metrics: TcpListener, services: Services) -> s
         .route("/v1/policy/groups", post(evaluate_multicast))
         .route("/v1/policy/connectivity", get(test_policies))
         .route("/v1/policy/flows", post(describe_flows))
+        .route("/v1/policy/overflows", get(overflows))
         .route("/readyz", get(healthy))
         .with_state(services.clone());
     let health = Router::new()
@@ -85,6 +87,11 @@ async fn serve(api: UnixListener, metrics: TcpListener, services: Services) -> s
 async fn list(Extract(services): Extract<Services>) -> Json<PolicyList> {
     let counters = report::counters();
     Json(report::list(&services.shared.lock(), &counters))
+}
+
+/// The daemon adds these to its status.
+async fn overflows(Extract(services): Extract<Services>) -> Json<Vec<Overflow>> {
+    Json(services.shared.lock().sources.world().label_overflows())
 }
 
 async fn explain(

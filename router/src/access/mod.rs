@@ -28,9 +28,11 @@ use crate::fallback::TcpListeners;
 use crate::floating::FloatingEntries;
 use crate::ipam::ephemeral::Lifetimes;
 use crate::ipam::small_blocks::SmallBlockSupport;
+use crate::membership::bindings::BoundRanges;
 use crate::membership::{Access, Confinement, Guarded, Mesh};
 use crate::paths::native::NativeRecords;
 use crate::pools::{PoolDefinitions, PoolMembers};
+use crate::rpc::Callers;
 use crate::rpc::message::RpcNonces;
 use crate::subnets::{Advertisements, RouteSites};
 
@@ -53,7 +55,7 @@ macro_rules! stores {
 }
 
 stores! {
-    // Membership. `Trust` authenticates the first two, and refuses a record whose ranges are outside `--cluster-range`.
+    // Membership. `Trust` authenticates the first two, and refuses a record whose ranges are outside its cluster's binding.
     Peers: Anyone;
     Affiliations: Anyone;
     // Gossip itself reads these to find routes, which may lead through any node.
@@ -65,6 +67,7 @@ stores! {
     TcpListeners: Anyone;
     IssuedTokens: MeshSecret;
     EphemeralTokens: MeshSecret;
+    BoundRanges: MeshSecret;
     RpcNonces: Member;
 
     // IPAM. The allocator discards the claims of former members.
@@ -125,28 +128,38 @@ pub(crate) fn admits_message(mesh: &Mesh, from: PeerId, message: &Message) -> bo
 }
 
 /// Who may call an RPC method.
-pub(crate) fn callers_of(method: &str) -> Option<Access> {
-    METHODS.iter().find(|(name, _)| *name == method).map(|(_, callers)| *callers)
+pub(crate) fn callers_of(method: &str) -> Option<Callers> {
+    METHODS.iter().find_map(|&(name, access)| match name {
+        MethodName::Plain(name) => (name == method).then_some(Callers { access, diagnostic: None }),
+        MethodName::Diagnostic(name) => (name == method).then_some(Callers { access, diagnostic: Some(name) }),
+    })
 }
 
-/// All but the first send packets as a pod, or reveal rules, flows or tokens.
-const METHODS: [(&str, Access); 16] = [
-    ("netcheck", Access::Member),
-    ("token.redeem", Access::Trusted),
-    ("token.revoke", Access::Trusted),
-    ("connectivity", Access::Trusted),
-    ("flows.read", Access::Trusted),
-    ("flows.map", Access::Trusted),
-    ("trace.resolve", Access::Trusted),
-    ("trace.source", Access::Trusted),
-    ("trace.outside", Access::Trusted),
-    ("trace.announcement", Access::Trusted),
-    ("trace.watch", Access::Trusted),
-    ("trace.observe", Access::Trusted),
-    ("trace.loss", Access::Trusted),
-    ("trace.close", Access::Trusted),
-    ("trace.path", Access::Trusted),
-    ("trace.route", Access::Trusted),
+#[derive(Clone, Copy)]
+enum MethodName {
+    Plain(&'static str),
+    /// It sends probes, or reveals rules or flows, so `--remote-diagnostics` narrows its callers.
+    Diagnostic(&'static str),
+}
+
+const METHODS: [(MethodName, Access); 16] = [
+    // Its only packet goes to the caller's own validated endpoint.
+    (MethodName::Plain("netcheck"), Access::Member),
+    (MethodName::Plain("token.redeem"), Access::Trusted),
+    (MethodName::Plain("token.revoke"), Access::Trusted),
+    (MethodName::Diagnostic("connectivity"), Access::Trusted),
+    (MethodName::Diagnostic("flows.read"), Access::Trusted),
+    (MethodName::Diagnostic("flows.map"), Access::Trusted),
+    (MethodName::Diagnostic("trace.resolve"), Access::Trusted),
+    (MethodName::Diagnostic("trace.source"), Access::Trusted),
+    (MethodName::Diagnostic("trace.outside"), Access::Trusted),
+    (MethodName::Diagnostic("trace.announcement"), Access::Trusted),
+    (MethodName::Diagnostic("trace.watch"), Access::Trusted),
+    (MethodName::Diagnostic("trace.observe"), Access::Trusted),
+    (MethodName::Diagnostic("trace.loss"), Access::Trusted),
+    (MethodName::Diagnostic("trace.close"), Access::Trusted),
+    (MethodName::Diagnostic("trace.path"), Access::Trusted),
+    (MethodName::Diagnostic("trace.route"), Access::Trusted),
 ];
 
 const fn address_of(record: &NameRecord) -> Option<IpAddr> {

@@ -77,7 +77,7 @@ impl World {
     fn new(attackers_secret: u8, is_bound: bool) -> Self {
         let mut net = Fixture::new(&["--cluster", "a", "--other-range", &[RANGE_B, RANGE_C, RANGE_D].join(",")]);
         let ranges = format!("--cluster-range=c={RANGE_C}{}", if is_bound { ",b=10.64.0.0/12" } else { "" });
-        net.mesh.confine_clusters(Settings::parse_from(["meshd", &ranges]).host.cluster_ranges);
+        net.mesh.confine_clusters(Settings::parse_from(["meshd", &ranges]).host.cluster_ranges, BTreeMap::new());
         let limited = [("b", OF_B), ("c", OF_C)].map(|(name, seed)| (name.to_owned(), Secret::generate([seed; 32])));
         net.mesh.set_secrets(net.now, secrets(MESH).with_limited(limited.to_vec()).unwrap());
         let (d, c, b) = (("d", RANGE_D), ("c", RANGE_C), ("b", RANGE_B));
@@ -226,7 +226,7 @@ impl World {
         );
         let peers = PeerView::new(mesh, Vec::new()).peers.into_iter();
         let evicted = peers.filter(|peer| peer.state == Presence::Removed).map(|peer| peer.id).filter(is_outside);
-        let held = holders(mesh, leases).filter(|holder| holder.address.is_ipv4() && is_others(holder.address.into()));
+        let held = holders(mesh, leases).filter(|holder| is_others(holder.address.into()));
         // A revoked peer's record stays readable, but it gets no traffic.
         let held =
             held.filter(|holder| !mesh.trust().excludes(holder.node)).map(|holder| (holder.address, holder.node));
@@ -278,6 +278,7 @@ impl World {
                     .any(|(_, name, it)| mesh.trust().accepts_revocation(&name, &it))
                     .to_string(),
             ),
+            ("range bindings", gossip.entries::<BoundRanges>().count().to_string()),
             ("methods", METHODS[1..].iter().any(|(_, callers)| gossip.grants(id(5), *callers)).to_string()),
         ])
     }
@@ -314,6 +315,14 @@ fn a_restricted_cluster_changes_nothing_outside_itself() {
         let mut world = World::new(OF_B, true);
         assert_eq!(world.changes_by_attack(seed), BTreeSet::new(), "seed {seed}");
         assert!(world.net.mesh.is_active(id(5)) && world.lease("later"), "seed {seed}");
+
+        // Its entries stay readable after a revocation, so that its blocks can be reclaimed.
+        let (before, mesh) = (world.outside_b(), &mut world.net.mesh);
+        mesh.set_revocation("b", mesh.trust().next_revocation("b", true), "");
+        mesh.set_secrets(world.net.now, mesh.trust().secrets().clone());
+        world.settle(2);
+        assert!(world.net.mesh.gossip().confinement(id(5)).is_some(), "seed {seed}");
+        assert_eq!(differences(&before, &world.outside_b()), BTreeSet::new(), "seed {seed}");
     }
 }
 
@@ -334,9 +343,21 @@ fn revoking_a_member_undoes_whatever_it_wrote() {
         assert_eq!(differences(&untouched, &world.outside_b()), ["disk"].into(), "seed {seed}");
         assert!(world.lease("later"), "seed {seed}: {}", world.ipam.status().reason);
     }
-    // The last two need a forged hash or HMAC.
+    // Arbitrary values have no valid hash or HMAC. `no_revocation_record_prevents_a_later_one` signs its records.
     let unaffected = Vec::from_iter(untouched.into_keys().filter(|aspect| !changed.contains(aspect)));
     assert_eq!(unaffected, ["IPv6 prefixes", "revocations"]);
+}
+
+#[test]
+fn a_restricted_cluster_names_only_its_own_part_of_a_shared_ipv6_range() {
+    let mut world = World::new(OF_B, true);
+    let counts = [5, 6, 1, 2, 4].map(|node| {
+        let address = meshwork_ipam::node_prefix6(world.net.mesh.config().range6, id(node)).addr().into();
+        let records = vec![NameRecord { data: NameData::Address(address), ttl_s: 5, owner: None }];
+        world.net.publish::<Names>(id(5), &"web".to_owned(), &records);
+        world.net.mesh.gossip().get::<Names>(id(5), &"web".to_owned()).is_some()
+    });
+    assert_eq!(counts, [true, true, false, false, false]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The state that API handlers and the handlers of peers' requests share.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use axum::extract::FromRef;
 
@@ -20,6 +21,8 @@ pub(crate) struct Context {
     pub(super) trace: trace::Agent,
     pub(crate) flows: Collector,
     pub(crate) service_proxy: Option<ServiceProxy>,
+    /// Whether the policy controller last reported through the full socket.
+    pub(super) has_unconfined_controller: Arc<AtomicBool>,
     /// `None` only under [`super::serve`].
     credentials: Option<Arc<Credentials>>,
 }
@@ -34,6 +37,7 @@ impl Context {
             flows,
             trace,
             service_proxy: None,
+            has_unconfined_controller: Arc::default(),
             credentials,
         }
     }

@@ -93,7 +93,7 @@ impl From<RpcError> for ApiError {
             RpcError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, "peer_unreachable"),
             RpcError::Timeout { .. } => (StatusCode::GATEWAY_TIMEOUT, "peer_timeout"),
             RpcError::Unsupported { .. } => (StatusCode::NOT_IMPLEMENTED, "peer_too_old"),
-            RpcError::Forbidden { .. } => (StatusCode::FORBIDDEN, "forbidden"),
+            RpcError::Forbidden { .. } | RpcError::Declined { .. } => (StatusCode::FORBIDDEN, "forbidden"),
             RpcError::RateLimited { .. } => (StatusCode::TOO_MANY_REQUESTS, "rate_limited"),
             RpcError::Failed { .. } => (StatusCode::BAD_GATEWAY, "peer_failed"),
             RpcError::TooLarge { .. } => (StatusCode::BAD_REQUEST, "bad_request"),

@@ -1,17 +1,21 @@
 //! Policy routes. The controller reports which pods have rules, and queries are proxied to its socket.
 
-use axum::Json;
+use std::sync::atomic::Ordering::Relaxed;
+
 use axum::body::Body as ResponseBody;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use axum::{Extension, Json};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use meshwork_api::policy::{InstalledRules, PodsWait, SharedLabels};
+use meshwork_api::sidecar::Sidecar;
 use meshwork_state::Switch;
 use tokio::net::UnixStream;
 
 use super::Services;
+use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::policy::NoRules;
 use crate::store::Update;
@@ -24,8 +28,13 @@ impl From<NoRules> for ApiError {
 }
 
 /// `POST /v1/policy/links`
-pub(super) async fn links(State(services): State<Services>, Body(request): Body<InstalledRules>) -> Reply<PodsWait> {
-    let InstalledRules { links, leaves, labels } = request;
+pub(super) async fn links(
+    State(context): State<Context>,
+    sidecar: Option<Extension<Sidecar>>,
+    Body(request): Body<InstalledRules>,
+) -> Reply<PodsWait> {
+    let (services, InstalledRules { links, leaves, labels }) = (context.services, request);
+    context.has_unconfined_controller.store(sidecar.is_none() && !leaves, Relaxed);
     if services.policy.is_registered() == leaves {
         services.save(Update::Switch(Switch::PolicyController, !leaves), "nothing was changed; try again").await?;
     }

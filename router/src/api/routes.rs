@@ -122,7 +122,8 @@ pub(super) fn router(context: Context) -> Router {
         .with_state(context)
 }
 
-async fn status(State(services): State<Services>) -> Reply<StatusReport> {
+async fn status(State(context): State<Context>) -> Reply<StatusReport> {
+    let services = &context.services;
     let mut status = services.node.status().await?;
     sort_causes_first(&mut status.reasons);
     let mut report = StatusReport::from(status);
@@ -134,11 +135,12 @@ async fn status(State(services): State<Services>) -> Reply<StatusReport> {
     report.native_routing = services.node.native_routing().await?;
     report.vpc_routes = services.node.vpc_routes().await?;
     report.warnings = services.node.warnings().await?;
+    report.warnings.extend(super::sidecars::warnings(&context));
     report.overflows = services.node.overflows().await?;
     report.key_ids = services.node.key_ids().await?;
     report.policy_controller = Some(services.policy.expects_controller());
     if report.status.peers.contains_key(&PeerState::Dead) {
-        report.dead_peers = peers_in(&services, PeerState::Dead).await?;
+        report.dead_peers = peers_in(services, PeerState::Dead).await?;
         report.dead_peers.sort_by(|one, other| one.nickname.cmp(&other.nickname));
     }
     Ok(Json(report))

@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -14,6 +15,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use meshwork_api::policy::controller_socket;
 use meshwork_api::sidecar::Sidecar;
+use meshwork_api::vpc::VpcRoutes;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
@@ -50,7 +52,11 @@ impl SidecarSocket {
     }
 }
 
-async fn admit(State((sidecar, daemon_socket)): State<(Sidecar, PathBuf)>, request: Request, next: Next) -> Response {
+async fn admit(
+    State((sidecar, daemon_socket)): State<(Sidecar, PathBuf)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     if !sidecar.routes().iter().any(|(method, path)| request.method() == *method && request.uri().path() == *path) {
         let message = format!("the socket of the {} sidecar does not serve this route", sidecar.name());
         let hint = format!("use {} on the host or in the meshd container", daemon_socket.display());
@@ -61,7 +67,27 @@ async fn admit(State((sidecar, daemon_socket)): State<(Sidecar, PathBuf)>, reque
     {
         tracing::warn!(%error, "failed to link the socket of mesh-npc; keep {} on one mount", daemon_socket.with_file_name("").display());
     }
+    request.extensions_mut().insert(sidecar);
     next.run(request).await
+}
+
+/// Names the sidecars that use the full socket. Programs that are started by hand have no sandbox to keep them from it.
+pub(super) fn warnings(context: &Context) -> impl Iterator<Item = String> {
+    let remedy = [
+        ("KUBERNETES_SERVICE_HOST", "apply the current manifest, or set the Helm value restrictedSockets=true"),
+        (
+            "NOTIFY_SOCKET",
+            "run it from the packaged unit, and replace any meshwork-paths.conf that `systemctl cat` shows for it",
+        ),
+    ];
+    let remedy = remedy.into_iter().find_map(|(variable, remedy)| std::env::var_os(variable).map(|_| remedy));
+    let unconfined = [
+        context.has_unconfined_controller.load(Relaxed).then_some("mesh-npc"),
+        VpcRoutes::path(&context.services.policy_controller).exists().then_some("mesh-aws"),
+    ];
+    let warning =
+        move |name| Some(format!("{name} uses the full control socket, which can export the mesh secret; {}", remedy?));
+    unconfined.into_iter().flatten().filter_map(warning)
 }
 
 /// Gives the socket of a confined `mesh-npc` its released name, where the daemon and `mesh-npc --purge` look for it.

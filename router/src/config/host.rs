@@ -75,6 +75,9 @@ pub struct HostSettings {
     pub(crate) ephemeral: super::ephemeral::EphemeralSettings,
 
     #[command(flatten)]
+    pub(crate) diagnostics: super::DiagnosticsSettings,
+
+    #[command(flatten)]
     pub(crate) node_encryption: NodeEncryption,
 
     #[command(flatten)]

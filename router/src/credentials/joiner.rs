@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use meshwork_credentials::address::{remedy_for_silence, usable_beside};
-use meshwork_credentials::grant::{FullGrant, MAX_GRANT_BYTES, Tenure};
+use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES, Tenure};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{MAX_TOKEN_BYTES, Token};
@@ -62,7 +62,7 @@ pub fn redeem_token() -> Result<(), String> {
     stdout.write_all(&json).and_then(|()| stdout.flush()).map_err(|error| format!("cannot write the result: {error}"))
 }
 
-async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<FullGrant>, String> {
+async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
     let (dialers, mut attempts) = (Dialers::new()?, JoinSet::new());
     for (position, address) in (0..).zip(token.addresses()) {
         let (target, address, dialers, token) =
@@ -102,10 +102,10 @@ async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<FullGrant>, String
 }
 
 /// Parses the grant that came from the member at `answered`, and adds the addresses that the new node should dial.
-fn read_grant(json: &[u8], token: &Token, answered: &str) -> Result<Tenure<FullGrant>, String> {
-    let (mut full, is_ephemeral) = FullGrant::parse(json)?.into_parts();
-    full.grant.settings.peers = usable_beside(answered, token.addresses());
-    Ok(Tenure::new(full, is_ephemeral))
+fn read_grant(json: &[u8], token: &Token, answered: &str) -> Result<Tenure<Grant>, String> {
+    let (mut grant, is_ephemeral) = Grant::parse_any(json)?.into_parts();
+    grant.settings.peers = usable_beside(answered, token.addresses());
+    Ok(Tenure::new(grant, is_ephemeral))
 }
 
 /// Names every address that was tried: first those that failed for a known reason, then the silent ones.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::credentials::{NewToken, SharedSecret, TokenInfo, TokenOptions, TokenReport, TokenRequest};
-use meshwork_credentials::grant::{FullGrant, Grant, JoinSettings, Tenure};
+use meshwork_credentials::grant::{Grant, JoinSettings, Tenure};
 use meshwork_credentials::ledger::{Claim, Ledger, LedgerError, MAX_TTL_S, MAX_USES, TokenRecord};
 use meshwork_credentials::message::{JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{Token, TokenError, TokenId, derive_key};
@@ -57,8 +57,6 @@ pub(crate) enum Step {
 pub(crate) struct Redemption {
     settings: JoinSettings,
     cluster_key_id: Option<KeyId>,
-    #[serde(default)]
-    cluster_ranges: Vec<String>,
 }
 
 /// Asks a token's issuer to delete it.
@@ -195,8 +193,8 @@ impl Tokens {
             tracing::info!(%id, uses = record.uses, "a join token was used");
         }
         let settings = self.node.join_settings(record.cluster).await?;
-        let (cluster_key_id, cluster_ranges) = (record.cluster_key_id, self.node.cluster_ranges().await?);
-        Ok(settings.map(|settings| Tenure::new(Redemption { settings, cluster_key_id, cluster_ranges }, is_ephemeral)))
+        Ok(settings
+            .map(|settings| Tenure::new(Redemption { settings, cluster_key_id: record.cluster_key_id }, is_ephemeral)))
     }
 
     /// Authenticates a joiner by its token's key, and answers it.
@@ -290,7 +288,7 @@ fn validate_address(text: &str) -> Result<(), String> {
 }
 
 fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinReply {
-    let (Redemption { settings, cluster_key_id, cluster_ranges }, is_ephemeral) = redemption.into_parts();
+    let (Redemption { settings, cluster_key_id }, is_ephemeral) = redemption.into_parts();
     let is_restricted = cluster_key_id.is_some();
     let is_of_cluster = |shared: &SharedSecret| shared.cluster.is_some() && shared.cluster == settings.cluster;
     if !is_restricted && secrets.iter().any(is_of_cluster) {
@@ -306,7 +304,7 @@ fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinRepl
     };
     let secret = SharedSecret { cluster: None, ..secret.clone() };
     let cluster_secrets = secrets.into_iter().filter(|shared| !is_restricted && shared.cluster.is_some()).collect();
-    let grant = Tenure::new(FullGrant::new(Grant { secret, cluster_secrets, settings }, cluster_ranges), is_ephemeral);
+    let grant = Tenure::new(Grant { secret, cluster_secrets, settings }, is_ephemeral);
     JoinReply::Granted(serde_json::to_vec(&grant).expect("a grant is valid JSON"))
 }
 
@@ -350,10 +348,7 @@ mod tests {
         let secrets = [shared(None, 1), shared(Some("b"), 2), shared(Some("c"), 3)];
         let granted = |cluster: &str, cluster_key_id| {
             let settings = JoinSettings { cluster: Some(cluster.to_owned()), ..JoinSettings::default() };
-            match grant(
-                secrets.to_vec(),
-                Tenure::new(Redemption { settings, cluster_key_id, cluster_ranges: Vec::new() }, false),
-            ) {
+            match grant(secrets.to_vec(), Tenure::new(Redemption { settings, cluster_key_id }, false)) {
                 JoinReply::Granted(json) => Some(Grant::parse(&json).unwrap().secret),
                 _ => None,
             }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use meshwork_api::policy::controller_socket;
 use meshwork_api::sidecar::{self, Sidecar};
-use meshwork_api::vpc::VpcRoutes;
+use meshwork_api::vpc::{REPORT_INTERVAL, VpcRoutes};
 use meshwork_kubernetes::{DiskCache, Health};
 use meshwork_sys::sysctl;
 
@@ -54,8 +54,10 @@ pub(super) fn remove_runtime_files(socket: &Path) {
     }
     for sidecar in Sidecar::ALL {
         let restricted = sidecar.socket(socket);
-        // A running controller would keep the deleted directory mounted, and never see a socket again.
-        if UnixStream::connect(controller_socket(&restricted)).is_err() {
+        // A running sidecar would keep the deleted directory mounted, and never see a socket again.
+        let reported = fs::symlink_metadata(VpcRoutes::path(&restricted)).and_then(|report| report.modified());
+        let is_reporting = reported.is_ok_and(|at| at.elapsed().unwrap_or_default() < 6 * REPORT_INTERVAL);
+        if !is_reporting && UnixStream::connect(controller_socket(&restricted)).is_err() {
             let _ = fs::remove_dir_all(restricted.with_file_name(""));
         }
     }
@@ -120,5 +122,22 @@ mod tests {
         remove_runtime_files(&running);
         remove_runtime_files(&stopped);
         assert_eq!(files.map(|file| file.exists()), [true, false, true]);
+    }
+
+    #[test]
+    fn the_directory_of_a_running_sidecar_stays() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let socket = directory.path().join("meshd.sock");
+        let [policy, aws] = [Sidecar::Policy, Sidecar::Aws].map(|sidecar| sidecar.socket(&socket));
+        let directories = [&policy, &aws].map(|path| path.with_file_name(""));
+        directories.iter().for_each(|path| fs::create_dir_all(path).expect("created"));
+        let controller = UnixListener::bind(controller_socket(&policy)).expect("bound");
+        let report = fs::File::create(VpcRoutes::path(&aws)).expect("created");
+        remove_runtime_files(&socket);
+        assert!(directories.iter().all(|path| path.exists()));
+        drop(controller);
+        report.set_modified(std::time::UNIX_EPOCH).expect("aged");
+        remove_runtime_files(&socket);
+        assert!(!sidecar::directory(&socket).exists());
     }
 }

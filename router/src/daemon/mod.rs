@@ -20,7 +20,7 @@ mod signals;
 use std::env;
 use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,7 +29,7 @@ use meshwork_credentials::keychain::Keychain;
 use meshwork_dns::Dns;
 use meshwork_identity::{Identity, Secrets};
 use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
-use meshwork_state::NodeState;
+use meshwork_state::{NodeState, StateError};
 use meshwork_supervisor as supervisor;
 use meshwork_sys::netlink::{Netlink, TableFamily, firewall_table};
 use meshwork_sys::nft;
@@ -45,8 +45,8 @@ use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
 use crate::config::{
-    BYTES_PER_MBIT, Config, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings, RingStart,
-    ServiceProxyConfig, Settings, Takeover, meaningless_variables,
+    BYTES_PER_MBIT, Config, DiagnosticsSettings, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings,
+    RingStart, ServiceProxyConfig, Settings, Takeover, meaningless_variables,
 };
 use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
@@ -375,6 +375,7 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let state = disk_reserve::retry_if_full(&config.state_dir, || {
         NodeState::open(&config.state_dir, &mut crate::random::fill)
     })?;
+    mark_if_new(&state, &config.state_dir)?;
     let keychain = load_keychain(config, state.identity().peer_id(), &secrets::create_or_read(config)?)?;
     let secrets = secrets::apply_revocations(keychain.secrets(), &state)?;
     let api = match left_api {
@@ -390,6 +391,16 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     tracing::info!(peer = %identity.peer_id(), incarnation = %run.incarnation, resumed, "loaded this node's identity");
     let host = Host { state, liveness, resumed, run, identity, secrets };
     Ok(Opened { host, keychain, ports: Ports { carrier, metrics, api, path }, signals })
+}
+
+/// Gives a new installation its defaults. Every release writes to the database when it starts, so an unwritten one is new
+/// whatever else the directory holds, and a start that is interrupted before the first write comes here again.
+fn mark_if_new(state: &NodeState, state_dir: &Path) -> Result<(), StateError> {
+    if state.revision().sequence > 0 {
+        return Ok(());
+    }
+    let path = DiagnosticsSettings::marker(state_dir);
+    crate::durable_file::replace(&path, b"").map_err(|source| StateError::Io { path, source })
 }
 
 /// Reuses the predecessor's metrics listener unless the address has changed.

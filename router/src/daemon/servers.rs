@@ -54,18 +54,19 @@ impl Servers {
         listener_state: Arc<watch::Sender<ListenerState>>,
     ) -> Self {
         let metrics = api::serve_metrics(metrics, context.services.node.clone(), listener_state.subscribe());
-        let api = api::serve_with(api, context.clone(), listener_state.subscribe());
-        let mut tasks = vec![supervise("metrics server", metrics), supervise("API server", api)];
+        let mut tasks = vec![supervise("metrics server", metrics)];
         for sidecar in Sidecar::ALL {
             match SidecarSocket::bind(*sidecar, socket) {
                 Ok(bound) => tasks
                     .push(supervise("sidecar API server", bound.serve(context.clone(), listener_state.subscribe()))),
                 // A sidecar must not be able to stop the daemon by spoiling its directory.
                 Err(error) => {
-                    tracing::error!(%error, path = %sidecar.socket(socket).display(), "failed to create a sidecar's socket; delete what is at that path and restart meshd")
+                    tracing::error!(%error, path = %sidecar.socket(socket).display(), "failed to create a sidecar's socket; delete what is at that path and restart meshd");
                 }
             }
         }
+        // Last, because `mesh-cluster link-socket` takes an answer without restricted sockets for an earlier release.
+        tasks.push(supervise("API server", api::serve_with(api, context, listener_state.subscribe())));
         Self { listener_state, tasks }
     }
 

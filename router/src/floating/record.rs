@@ -26,7 +26,10 @@ pub(super) const MAX_ENTRIES: usize = 512;
 pub(super) const MAX_TEXT: usize = 512;
 
 /// The most gossip bytes that a node spends on reservations, since other nodes decide their number and size.
-pub(super) const MAX_RESERVED_BYTES: usize = MAX_ORIGIN / 4;
+pub(super) const MAX_RESERVED_BYTES: usize = MAX_ORIGIN / 16 * 5;
+
+/// The least that a reservation is charged, which keeps their number within [`MAX_ENTRIES`].
+const MIN_RESERVATION_BYTES: usize = 56;
 
 /// One entry per address that a node declares or reserves. Older releases relay it unread.
 pub(crate) struct FloatingEntries;
@@ -82,7 +85,7 @@ impl Scope {
     /// An upper bound on the gossip bytes of an entry that has only this reservation.
     pub(super) fn cost(&self) -> usize {
         const FIXED_FIELDS: usize = 24;
-        ENTRY_OVERHEAD + FIXED_FIELDS + self.cluster.len() + self.namespace.len()
+        MIN_RESERVATION_BYTES.max(ENTRY_OVERHEAD + FIXED_FIELDS + self.cluster.len() + self.namespace.len())
     }
 }
 

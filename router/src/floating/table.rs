@@ -8,7 +8,6 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use meshwork_api::quota::may_hold;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::PodKey;
 use serde::{Deserialize, Serialize};
@@ -124,7 +123,7 @@ impl Table {
     }
 
     /// The reservations that fit in an owner's budget, existing ones first, and the addresses that do not. A new one
-    /// must also be within its namespace's share.
+    /// must also leave a fifth of what other namespaces have left.
     pub(super) fn choose_reservations(
         &self,
         addresses: impl Iterator<Item = Ipv4Addr>,
@@ -136,10 +135,9 @@ impl Table {
         let (mut bytes, mut by_namespace) = (0, BTreeMap::<(String, String), usize>::new());
         let (fitting, rest): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(address, scope)| {
             let own = by_namespace.entry((scope.cluster.clone(), scope.namespace.clone())).or_default();
-            let fits = match scope.namespace.is_empty() || self.scope(*address) == Some(scope) {
-                true => bytes + scope.cost() <= MAX_RESERVED_BYTES,
-                false => may_hold(MAX_RESERVED_BYTES, bytes - *own, *own + scope.cost()),
-            };
+            let left = MAX_RESERVED_BYTES - (bytes - *own);
+            let is_new = self.scope(*address) != Some(scope);
+            let fits = *own + scope.cost() <= if is_new { left / 5 * 4 } else { left };
             if fits {
                 (bytes, *own) = (bytes + scope.cost(), *own + scope.cost());
             }

@@ -140,7 +140,7 @@ fn reservations_stay_within_their_budget_and_existing_ones_are_kept() {
 
     let (chosen, rest) = table.choose_reservations(table.declared(), DEFAULT_RANGE4);
     assert_eq!((chosen[0].0, chosen.len() + rest.len()), (ADDRESS, 201));
-    assert_eq!(chosen.len(), MAX_RESERVED_BYTES / 2 / scope.cost(), "a namespace leaves half");
+    assert_eq!(chosen.len(), (16 << 10) / scope.cost(), "one namespace gets as much as in earlier releases");
     let mut net = Fixture::new(&[]);
     let before = net.mesh.gossip().own_bytes();
     for (address, scope) in chosen {

@@ -1,13 +1,14 @@
-//! Checks that `mesh-npc` is running and ready on a node that depends on it.
+//! Checks that `mesh-npc` is running and ready on a node that depends on it, and collects its quota overflows.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Request, StatusCode};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use meshwork_api::policy::PolicyWait;
+use meshwork_api::quota::Overflow;
 use meshwork_sys::netlink::firewall_counters;
 use tokio::net::UnixStream;
 use tokio::task::spawn_blocking;
@@ -22,6 +23,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Failures in a row before a report: 4 to 8 s, which covers a restart.
 const MAX_FAILURES: u32 = 3;
+
+/// Overflows are collected with one check in this many.
+const CHECKS_PER_COLLECTION: u64 = 5;
 
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -39,11 +43,11 @@ enum Fault {
 
 /// Runs until the node stops.
 pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle) {
-    let (mut failures, mut published) = (0_u32, None);
+    let (mut failures, mut published, mut overflowing) = (0_u32, None, Vec::new());
     if policy.wait() != PolicyWait::Closed {
         policy.registered().await;
     }
-    loop {
+    for round in 0_u64.. {
         let next = sleep(INTERVAL);
         let fault = check(&policy, &socket).await;
         failures = if fault.is_some() { failures.saturating_add(1) } else { 0 };
@@ -52,6 +56,15 @@ pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle)
             published.clone_from(&reason);
             if node.report_health(Measurement::ControllerFault(reason)).await.is_err() {
                 return;
+            }
+        }
+        if round % CHECKS_PER_COLLECTION == 0 && policy.is_registered() {
+            let current = overflows(&socket).await.unwrap_or_default();
+            if current != overflowing {
+                overflowing.clone_from(&current);
+                if node.report_health(Measurement::ControllerOverflows(current)).await.is_err() {
+                    return;
+                }
             }
         }
         next.await;
@@ -71,17 +84,27 @@ async fn check(policy: &PolicyGate, socket: &Path) -> Option<Fault> {
 
 /// Earlier releases lack the route on this socket. Their 404 shows that they are running.
 async fn readiness(socket: &Path) -> Result<(), Fault> {
-    let stream = TokioIo::new(UnixStream::connect(socket).await?);
-    let (mut sender, connection) = http1::handshake(stream).await.map_err(|_| Fault::Unresponsive)?;
-    let exchange = async move {
-        let response = sender.send_request(Request::get("/readyz").body(Body::empty()).ok()?).await.ok()?;
-        let status = response.status();
-        Some((status, to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await.unwrap_or_default()))
-    };
-    match tokio::join!(exchange, connection).0.ok_or(Fault::Unresponsive)? {
+    match get(socket, "/readyz").await? {
         (StatusCode::SERVICE_UNAVAILABLE, body) => {
             Err(Fault::NotReady(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().to_owned()))
         }
         _ => Ok(()),
     }
+}
+
+/// `None` if the controller is down or of an earlier release.
+async fn overflows(socket: &Path) -> Option<Vec<Overflow>> {
+    let (_, body) = timeout(INTERVAL, get(socket, "/v1/policy/overflows")).await.ok()?.ok()?;
+    serde_json::from_slice(&body).ok()
+}
+
+async fn get(socket: &Path, path: &str) -> Result<(StatusCode, Bytes), Fault> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await?);
+    let (mut sender, connection) = http1::handshake(stream).await.map_err(|_| Fault::Unresponsive)?;
+    let exchange = async move {
+        let response = sender.send_request(Request::get(path).body(Body::empty()).ok()?).await.ok()?;
+        let status = response.status();
+        Some((status, to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await.unwrap_or_default()))
+    };
+    tokio::join!(exchange, connection).0.ok_or(Fault::Unresponsive)
 }

@@ -1,6 +1,7 @@
 //! Writes the allocator's effects to gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use meshwork_api::quota::{Overflow, divide};
@@ -11,11 +12,17 @@ use meshwork_wire::frame;
 use meshwork_wire::record::{FreeSpace, PodKey, PodRecord, Pods, Removals, Ring, Seeds, WitnessSets};
 
 use super::RING_TOPIC;
-use crate::membership::{OwnedStore, StoreWriter};
+use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 
 /// Pods are published up to this size of the node's entries. The rest is reserved for the ring and the node's record.
 pub(crate) const POD_QUOTA: usize = MAX_ORIGIN / 4 * 3;
+
+/// Pods get this much even if exports, multicast groups and floating addresses have taken [`POD_QUOTA`].
+const MIN_POD_BYTES: usize = MAX_ORIGIN / 8;
+
+/// Exports and multicast groups grow up to this size of the node's entries.
+const GROWTH_LIMIT: usize = MAX_ORIGIN / 16 * 15;
 
 pub(crate) enum Output {
     /// This node's removal records changed.
@@ -116,7 +123,7 @@ impl Publisher {
         if !waiting.is_empty() && mesh.gossip().own_bytes() + needed > POD_QUOTA {
             published.extend(mesh.gossip().own::<Pods>());
             let used: usize = published.iter().map(|(key, pod)| entry_size(key, pod)).sum();
-            let mut room = used + POD_QUOTA.saturating_sub(mesh.gossip().own_bytes());
+            let mut room = MIN_POD_BYTES.max(used + POD_QUOTA.saturating_sub(mesh.gossip().own_bytes()));
             // Within a namespace, published pods keep their place.
             let mut updates = BTreeMap::from_iter(waiting);
             let mut all = Vec::from_iter(published.iter().map(|(key, pod)| (key, updates.remove(key).unwrap_or(pod))));
@@ -154,6 +161,12 @@ impl Publisher {
     }
 }
 
+/// The bytes that namespaces can divide in a store that has `used` now. The quotas of all stores together exceed the node's
+/// limit, so one namespace could otherwise fill it, and leave nothing for other namespaces or for the ring.
+pub(crate) fn room_of_store(mesh: &Mesh, used: usize, quota: RangeInclusive<usize>) -> usize {
+    (used + GROWTH_LIMIT.saturating_sub(mesh.gossip().own_bytes())).clamp(*quota.start(), *quota.end())
+}
+
 /// The bytes that a pod's entry takes in gossip.
 pub(crate) fn entry_size(key: &PodKey, value: &impl serde::Serialize) -> usize {
     frame::encode(key).len() + frame::encode(value).len() + ENTRY_OVERHEAD
@@ -161,6 +174,8 @@ pub(crate) fn entry_size(key: &PodKey, value: &impl serde::Serialize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use meshwork_wire::record::{GroupRecord, Groups};
+
     use super::*;
     use crate::testing::{Fixture, lease};
 
@@ -178,6 +193,23 @@ mod tests {
         publisher.apply(now, mesh, Effect::WithdrawPod(lease("100", 100).name));
         publisher.publish_pods(now, mesh, &leases);
         assert!(mesh.gossip().get::<Pods>(mesh.me(), &waiting.unwrap()).is_some() && publisher.fault().is_none());
+    }
+
+    #[test]
+    fn a_pod_is_published_although_other_entries_have_taken_the_quota() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let groups = (0xef00_0000_u32..).map(|group| std::net::IpAddr::from(group.to_be_bytes()));
+        for group in groups {
+            mesh.gossip_mut().put::<Groups>(now, &group, &GroupRecord::default()).unwrap();
+            if mesh.gossip().own_bytes() > POD_QUOTA {
+                break;
+            }
+        }
+        let (mut publisher, mut leases, pod) = (Publisher::default(), Leases::default(), lease("pod", 2));
+        leases.insert(pod.clone());
+        publisher.apply(now, &mut mesh.writer(), Effect::PublishPod(pod.name.clone(), pod.pod));
+        assert!(publisher.publish_pods(now, &mut mesh.writer(), &leases));
+        assert!(mesh.gossip().get::<Pods>(mesh.me(), &pod.name).is_some());
     }
 
     #[test]

@@ -45,16 +45,20 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
     faults
 }
 
-/// Names the clusters that have a secret of their own, but can use any address.
+/// Names the clusters that have a secret of their own, but can use others' addresses although no setting says so.
 pub(crate) fn warnings(mesh: &Mesh) -> Vec<String> {
     let trust = mesh.trust();
     let is_unconfined = |cluster: &&str| {
-        *cluster != mesh.config().cluster && !trust.is_revoked(cluster) && !trust.cluster_ranges().binds(cluster)
+        let others =
+            mesh.records().iter().filter(|(peer, record)| record.cluster != *cluster && mesh.is_active(**peer));
+        let ranges = others.map(|(_, record)| record.ranges.v4).chain([mesh.config().range4]);
+        let is_settled = trust.bindings.is_settled(cluster, ranges);
+        *cluster != mesh.config().cluster && !trust.is_revoked(cluster) && !is_settled
     };
     let warning = |cluster| {
         format!(
-            "cluster {cluster} has its own secret but can claim other clusters' addresses; confine it to its IPv4 pod \
-             range with --cluster-range {cluster}=CIDR"
+            "cluster {cluster} has its own secret but can claim other clusters' addresses until it joins with an IPv4 \
+             pod range of its own; to fix its range now, even a shared one, set --cluster-range {cluster}=CIDR"
         )
     };
     trust.secrets().clusters().filter(is_unconfined).collect::<BTreeSet<_>>().into_iter().map(warning).collect()

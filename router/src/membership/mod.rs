@@ -2,6 +2,7 @@
 //!
 //! Other components read it through `&Mesh`. Those that publish get a [`StoreWriter`] for their own stores.
 
+pub(crate) mod bindings;
 pub(crate) mod clusters;
 pub(crate) mod faults;
 pub(crate) mod keyrings;
@@ -27,7 +28,7 @@ use meshwork_api::model::{PeerName, PeerState};
 use meshwork_credentials::keychain::Enrollment;
 use meshwork_gossip::{Gossip, Member, MemberState};
 use meshwork_identity::Secrets;
-use meshwork_ipam::Distrust;
+use meshwork_ipam::{Distrust, node_prefix6};
 use meshwork_state::KnownPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, RevocationRecord};
@@ -38,7 +39,7 @@ pub(crate) use self::replica::{Access, Confinement, Guarded, Replica};
 pub(crate) use self::trust::Trust;
 use self::unnamed::{PeerEvent, UnnamedEvents};
 pub(crate) use self::writer::{LinkDriver, OwnedStore, StoreWriter};
-use crate::config::{ClusterRanges, Config, MAX_TRUSTED_SUBNETS};
+use crate::config::{Config, MAX_TRUSTED_SUBNETS};
 use crate::observe::log::EventLog;
 
 /// Maximum addresses used per peer. Without a limit, one peer could make all others dial thousands.
@@ -65,11 +66,6 @@ impl Mesh {
         Self { replica, events, unnamed, removals, has_synced: false }
     }
 
-    /// Must precede all links.
-    pub(crate) fn confine_clusters(&mut self, ranges: ClusterRanges) {
-        self.replica.trust.set_cluster_ranges(ranges);
-    }
-
     pub(crate) fn remember(&mut self, peers: BTreeMap<PeerId, KnownPeer>) {
         self.replica.remembered = peers;
     }
@@ -89,7 +85,7 @@ impl Mesh {
     /// Rereads a peer's record and authenticates it. Returns whether the peer's admission changed, or what it may write about.
     pub(crate) fn reload_record(&mut self, peer: PeerId) -> bool {
         let admission = |Replica { trust, records, .. }: &Replica| {
-            let restricted = records.get(&peer).filter(|_| !trust.cluster_keys(peer).is_empty());
+            let restricted = records.get(&peer).filter(|_| trust.confined_to(peer).is_some());
             (
                 trust.refuses(peer),
                 trust.excludes(peer),
@@ -115,8 +111,8 @@ impl Mesh {
                 record.endpoints.retain(|endpoint| !meshwork_tunnel::is_stream_address(*endpoint));
                 record.clear.addresses.truncate(MAX_ENDPOINTS);
                 record.clear.trusted.truncate(MAX_TRUSTED_SUBNETS);
-                if !self.replica.trust.cluster_keys(peer).is_empty() {
-                    confine(&mut record, &self.replica.config);
+                if self.replica.trust.confined_to(peer).is_some() {
+                    confine(peer, &mut record, &self.replica.config);
                 }
                 self.replica.records.insert(peer, record)
             }
@@ -144,6 +140,10 @@ impl Mesh {
     pub(crate) fn set_secrets(&mut self, now: Instant, secrets: Secrets) -> Vec<PeerId> {
         self.replica.trust.set_secrets(secrets);
         self.replica.trust.publish(now, &mut self.replica.gossip, &self.replica.config);
+        self.reload_records()
+    }
+
+    fn reload_records(&mut self) -> Vec<PeerId> {
         let mut peers: Vec<PeerId> = self.replica.gossip.members().map(|member| member.id).collect();
         peers.retain(|peer| self.reload_record(*peer));
         peers
@@ -205,13 +205,13 @@ impl Mesh {
 }
 
 /// Removes from the record of a restricted cluster's node what would affect other clusters.
-fn confine(record: &mut PeerRecord, config: &Config) {
+fn confine(peer: PeerId, record: &mut PeerRecord, config: &Config) {
     // A range that overlaps the local one would keep new nodes out of the ring.
     let (theirs, ours) = (record.ranges.v6, config.range6);
     if record.ranges.v4 != config.range4 && (theirs.contains(&ours) || ours.contains(&theirs)) {
         record.ranges.v6 = ours;
     }
-    let ranges = record.ranges.of_each_family();
+    let ranges = [IpNet::V4(record.ranges.v4), node_prefix6(record.ranges.v6, peer).into()];
     record.overlay.retain(|address| ranges.iter().any(|range| range.contains(address)));
     // The sidecar removes peers by this UID, which another cluster could copy.
     if record.cluster != config.cluster {

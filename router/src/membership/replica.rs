@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use meshwork_gossip::Gossip;
+use meshwork_ipam::node_prefix6;
 use meshwork_state::KnownPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::Affiliations;
@@ -42,7 +43,8 @@ pub(crate) trait Guarded: Store {
 /// The addresses and peers about which the holder of a cluster secret may write.
 pub(crate) struct Confinement<'a> {
     replica: &'a Replica,
-    /// Its ranges are within `--cluster-range`, or it would have been refused.
+    writer: PeerId,
+    /// Its ranges are among those to which its cluster is bound, or it would have been refused.
     record: &'a PeerRecord,
 }
 
@@ -51,10 +53,21 @@ impl Confinement<'_> {
         self.record.ranges.v4 == self.replica.config.range4
     }
 
-    /// Whether addresses are in the cluster's ranges.
+    /// Whether addresses are the cluster's. An IPv4 range that merely overlaps the local one gives no part of it, and an IPv6
+    /// range, which clusters usually share, gives only the prefixes of the cluster's nodes.
     pub(crate) fn owns(&self, addresses: impl Into<IpNet>) -> bool {
-        let addresses = addresses.into();
-        self.record.ranges.of_each_family().iter().any(|range| range.contains(&addresses))
+        match addresses.into() {
+            IpNet::V4(addresses) => {
+                let local = self.replica.config.range4;
+                let is_local = local.contains(&addresses) || addresses.contains(&local);
+                (!is_local || self.shares_range()) && self.record.ranges.v4.contains(&addresses)
+            }
+            IpNet::V6(addresses) => {
+                let members = self.replica.records.keys().copied().filter(|peer| self.includes(*peer));
+                let mut nodes = std::iter::once(self.writer).chain(members);
+                nodes.any(|node| node_prefix6(self.record.ranges.v6, node).contains(&addresses))
+            }
+        }
     }
 
     /// Whether an address is the cluster's, or outside the mesh.
@@ -117,23 +130,26 @@ impl Replica {
         }
     }
 
-    /// `None` unless the peer is admitted by a cluster secret alone.
+    /// `None` unless the peer is admitted by a cluster secret alone, or is revoked.
     pub(crate) fn confinement(&self, peer: PeerId) -> Option<Confinement<'_>> {
-        if self.trust.cluster_keys(peer).is_empty() {
-            return None;
-        }
-        Some(Confinement { replica: self, record: self.records.get(&peer)? })
+        self.trust.confined_to(peer)?;
+        Some(Confinement { replica: self, writer: peer, record: self.records.get(&peer)? })
     }
 
-    /// Whether the operator has revoked a peer or its cluster.
+    /// Whether the operator has revoked a peer or its cluster. A peer cannot avoid that by getting itself refused.
     pub(super) fn is_revoked(&self, peer: PeerId) -> bool {
-        let is_in_revoked_cluster = || self.records.get(&peer).is_some_and(|it| self.trust.is_revoked(&it.cluster));
+        let is_in_revoked_cluster = || {
+            let refused = self.trust.refusal(peer).map(|refusal| refusal.actual_cluster());
+            let claimed = refused.or_else(|| self.records.get(&peer).map(|record| &*record.cluster));
+            let cluster = self.trust.confined_to(peer).or(claimed);
+            cluster.is_some_and(|cluster| self.trust.is_revoked(cluster))
+        };
         self.trust.is_revoked_identity(peer) || self.trust.excludes(peer) && is_in_revoked_cluster()
     }
 
     pub(super) fn cluster_of(&self, node: PeerId) -> &str {
         let has_own_uid = || self.cluster_uid_of(node).is_some_and(|uid| uid == self.config.cluster_uid);
-        if node == self.gossip.peer_id() || self.trust.cluster_keys(node).is_empty() && has_own_uid() {
+        if node == self.gossip.peer_id() || self.trust.confined_to(node).is_none() && has_own_uid() {
             return &self.config.cluster;
         }
         self.records.get(&node).map_or("", |record| &record.cluster)

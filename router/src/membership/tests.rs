@@ -75,6 +75,41 @@ fn a_revoked_cluster_is_excluded_until_it_is_readmitted() {
 }
 
 #[test]
+fn no_revocation_record_prevents_a_later_one() {
+    let (Fixture { mut mesh, .. }, _) = with_cluster_secret("edge");
+    let adopts = |mesh: &mut Mesh, cluster: &str, revision| {
+        let record = meshwork_identity::authenticator::sign_revocation(&secrets(1), cluster, revision, false);
+        let is_accepted = mesh.trust().accepts_revocation(cluster, &record);
+        if is_accepted {
+            mesh.set_revocation(cluster, record, "");
+        }
+        is_accepted
+    };
+    let invented = (0..1000).filter(|number| adopts(&mut mesh, &format!("{number:0253}"), 1)).count();
+    assert!((1..32).contains(&invented), "{invented} names must fit in every node's entries");
+    assert_eq!(
+        [u64::MAX, u64::MAX / 2, 1 << 32].map(|revision| adopts(&mut mesh, "edge", revision)),
+        [false, false, true]
+    );
+
+    let next = mesh.trust().next_revocation("edge", true);
+    assert!(!mesh.trust().accepts_revocation("edge", &next));
+    mesh.set_enrollment(Enrollment { revoked: [identity(9).peer_id()].into(), ..Enrollment::default() });
+    assert!(mesh.trust().accepts_revocation("edge", &next), "its author is revoked");
+}
+
+#[test]
+fn a_peer_does_not_escape_its_clusters_revocation_by_withdrawing_its_proof() {
+    let (mut net, peer) = with_cluster_secret("edge");
+    let record = PeerRecord { cluster: "other".to_owned(), ..net.mesh.record(peer).unwrap().clone() };
+    net.publish::<Peers>(peer, &(), &record);
+    assert!(net.mesh.trust().refuses(peer) && !net.mesh.gossip().is_revoked(peer));
+    net.mesh.set_revocation("edge", net.mesh.trust().next_revocation("edge", true), "");
+    net.mesh.set_secrets(net.now, net.mesh.trust().secrets().clone());
+    assert!(net.mesh.gossip().is_revoked(peer));
+}
+
+#[test]
 fn a_cluster_with_the_mesh_secret_cannot_be_revoked() {
     let mut net = Fixture::new(&[]);
     net.join(2, &["--cluster", "edge"]);

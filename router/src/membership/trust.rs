@@ -7,7 +7,7 @@
 //! Invariants:
 //! - A peer's entries are used only while its authenticators verify.
 //! - The holder of a cluster secret can neither claim another cluster nor revoke any, and declares only ranges
-//!   within `--cluster-range`.
+//!   to which its cluster is [bound](super::bindings).
 //! - Every node that learns of a revocation stores, enforces and republishes it. The higher revision wins.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,19 +23,22 @@ use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{AffiliationRecord, Affiliations, RevocationRecord, Revocations};
 use meshwork_wire::record::PeerRecord;
 
+use super::bindings::Bindings;
 use super::names::label;
-use crate::config::{ClusterRanges, Config};
+use crate::config::Config;
 use crate::observe::log::EventLog;
 
-/// Bounded because every node republishes all of them.
-const MAX_REVOCATIONS: usize = 256;
+/// The gossip bytes for revocations of clusters whose secret this node lacks. Every node republishes all of them.
+const MAX_REVOCATION_BYTES: usize = 8 << 10;
+const BYTES_BESIDE_NAME: usize = 100;
 
-/// Highest revision accepted from a peer, so that a higher one always exists.
-const MAX_REVISION: u64 = u64::MAX / 2;
+/// The highest revision that is accepted from a peer rises by this much with each revoked identity, so that revoking the author
+/// of the highest makes room for a higher one.
+const REVISION_STRIDE: u64 = 1 << 32;
 
 pub(crate) struct Trust {
     secrets: Secrets,
-    cluster_ranges: ClusterRanges,
+    pub(super) bindings: Bindings,
     revocations: BTreeMap<String, RevocationRecord>,
     /// Peers that prove no secret for the cluster that they claim. Their entries are ignored.
     refused: BTreeMap<PeerId, Refusal>,
@@ -45,6 +48,8 @@ pub(crate) struct Trust {
     revoked_peers: BTreeSet<PeerId>,
     /// Peers that hold cluster secrets only.
     cluster_keys: BTreeMap<PeerId, Vec<KeyId>>,
+    /// The cluster of those peers and of revoked ones. It outlasts their proof, which they could withdraw to escape.
+    confined_to: BTreeMap<PeerId, String>,
     /// A peer rejected this node as revoked, and no other cluster has accepted it since.
     own_cluster_revoked: bool,
     enrollment: Enrollment,
@@ -72,12 +77,17 @@ impl Refusal {
         matches!(self.standing, Membership::OfAnother(_) | Membership::Member(_))
     }
 
+    /// The cluster whose secret the peer holds, or else the one that it claims.
+    pub(super) fn actual_cluster(&self) -> &str {
+        if let Membership::OfAnother(actual) = &self.standing { actual } else { &self.cluster }
+    }
+
     pub(crate) fn reason(&self) -> String {
         let claimed = &self.cluster;
         match (&self.standing, self.forbidden_range) {
             (_, Some(range)) => format!(
-                "its range {range} is not among those of cluster {claimed}; correct its --ipam-range, or add \
-                 --cluster-range {claimed}={range} here"
+                "its range {range} is not among those of cluster {claimed}; correct its --ipam-range, or, if the cluster \
+                 is meant to use it, list all its ranges with --cluster-range {claimed}=CIDR on every node outside it"
             ),
             (Membership::OfAnother(actual), _) => format!(
                 "it has the secret of cluster {actual} but claims to be in cluster {claimed}; start it with --cluster \
@@ -93,12 +103,13 @@ impl Trust {
         let (refused, without_record, revoked_peers, cluster_keys, enrollment, revoked_by) = Default::default();
         Self {
             secrets,
-            cluster_ranges: ClusterRanges::default(),
+            bindings: Bindings::default(),
             revocations,
             refused,
             without_record,
             revoked_peers,
             cluster_keys,
+            confined_to: BTreeMap::new(),
             own_cluster_revoked: false,
             enrollment,
             revoked_by,
@@ -107,14 +118,6 @@ impl Trust {
 
     pub(crate) fn secrets(&self) -> &Secrets {
         &self.secrets
-    }
-
-    pub(crate) fn cluster_ranges(&self) -> &ClusterRanges {
-        &self.cluster_ranges
-    }
-
-    pub(super) fn set_cluster_ranges(&mut self, ranges: ClusterRanges) {
-        self.cluster_ranges = ranges;
     }
 
     /// The peers in gossip that are excluded.
@@ -182,6 +185,11 @@ impl Trust {
         self.cluster_keys.get(&peer).map(Vec::as_slice).unwrap_or_default()
     }
 
+    /// The only cluster about which a peer may write.
+    pub(super) fn confined_to(&self, peer: PeerId) -> Option<&str> {
+        self.confined_to.get(&peer).map(String::as_str)
+    }
+
     pub(crate) fn is_revoked(&self, cluster: &str) -> bool {
         self.revocations.get(cluster).is_some_and(|known| known.is_cut)
     }
@@ -190,9 +198,14 @@ impl Trust {
     pub(crate) fn accepts_revocation(&self, cluster: &str, record: &RevocationRecord) -> bool {
         let is_new = match self.revocations.get(cluster) {
             Some(known) => (known.revision, known.is_cut) < (record.revision, record.is_cut),
-            None => self.revocations.len() < MAX_REVOCATIONS,
+            None if self.has_secret_for(cluster) => true,
+            None => {
+                let names = self.revocations.keys().map(String::as_str).chain([cluster]);
+                names.map(|name| name.len() + BYTES_BESIDE_NAME).sum::<usize>() <= MAX_REVOCATION_BYTES
+            }
         };
-        is_new && record.revision <= MAX_REVISION && authenticator::verify_revocation(&self.secrets, cluster, record)
+        let ceiling = REVISION_STRIDE * (self.enrollment.revoked.len() as u64 + 1);
+        is_new && record.revision <= ceiling && authenticator::verify_revocation(&self.secrets, cluster, record)
     }
 
     /// Creates the next revocation record for a cluster.
@@ -265,8 +278,13 @@ impl Trust {
         self.without_record.insert(peer);
     }
 
-    /// Drops what is known about a peer's standing.
-    pub(super) fn forget(&mut self, peer: PeerId) -> Option<Refusal> {
+    /// Drops what is known about a peer that has left gossip.
+    pub(super) fn forget(&mut self, peer: PeerId) {
+        self.confined_to.remove(&peer);
+        self.reset_standing(peer);
+    }
+
+    fn reset_standing(&mut self, peer: PeerId) -> Option<Refusal> {
         self.without_record.remove(&peer);
         self.cluster_keys.remove(&peer);
         self.revoked_peers.remove(&peer);
@@ -282,16 +300,22 @@ impl Trust {
         record: &PeerRecord,
         was_member: bool,
     ) -> bool {
-        let before = self.forget(peer);
+        let before = self.reset_standing(peer);
         let standing = self.standing(gossip, peer, &record.cluster);
         let is_restricted = match &standing {
             Membership::Member(keys) => !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()),
             Membership::CutOff => true,
             Membership::OfAnother(_) | Membership::Stranger => false,
         };
+        match &standing {
+            Membership::Member(_) if is_restricted => drop(self.confined_to.insert(peer, record.cluster.clone())),
+            Membership::Member(_) => drop(self.confined_to.remove(&peer)),
+            Membership::CutOff => _ = self.confined_to.entry(peer).or_insert_with(|| record.cluster.clone()),
+            Membership::OfAnother(_) | Membership::Stranger => {}
+        }
         let mut ranges = record.ranges.of_each_family().into_iter();
-        let forbidden_range =
-            ranges.find(|range| is_restricted && !self.cluster_ranges.permits(&record.cluster, *range));
+        let cluster = self.confined_to(peer).unwrap_or_default();
+        let forbidden_range = ranges.find(|range| is_restricted && !self.bindings.permits(cluster, *range));
         match standing {
             Membership::Member(keys) if forbidden_range.is_none() => {
                 if is_restricted {

@@ -33,6 +33,8 @@ pub(crate) struct Subscriptions {
     index_cache: BTreeMap<String, u32>,
     remote: BTreeMap<PeerId, BTreeMap<IpAddr, Interest>>,
     published: Published,
+    /// The number of local groups that do not fit in gossip, and their pods.
+    unpublished: usize,
     overflows: Vec<Overflow>,
     verdicts: Option<Arc<Verdicts>>,
     table_dirty: bool,
@@ -139,7 +141,8 @@ impl Subscriptions {
             return None;
         }
         let local = self.local();
-        let selected = within_quota(&local, |link| self.owner(link).0);
+        let selected = within_quota(&local, self.published.room(mesh), |link| self.owner(link).0);
+        self.unpublished = local.len() - selected.len();
         let refused =
             local.iter().filter(|(group, _)| !selected.contains_key(*group)).flat_map(|(_, links)| links.keys());
         let message = "some of its multicast groups get no traffic from other nodes, because its namespace has used up its \
@@ -237,7 +240,7 @@ impl Subscriptions {
             groups: groups.into_values().collect(),
             drops: drops.into_iter().map(|(reason, count)| (reason.to_owned(), count)).collect(),
             refused: self.snooper.refused().filter_map(|(link, count)| Some((name(&link)?, count))).collect(),
-            untold: local.len() - within_quota(&local, |link| self.owner(link).0).len(),
+            untold: self.unpublished,
         }
     }
 }

@@ -11,10 +11,15 @@ use meshwork_api::quota::fair_order;
 use meshwork_multicast::Interest;
 use meshwork_wire::record::GroupRecord;
 
+use crate::ipam::publisher::room_of_store;
+use crate::membership::Mesh;
+
 /// How long a leave is delayed. Streams must stop within a second.
 const LEAVE_DELAY: Duration = Duration::from_millis(300);
 /// Bytes for all groups: an eighth of the gossip quota, or about 300 groups.
 const QUOTA: usize = 8 << 10;
+/// What remains of it on a node whose other entries are at their limits.
+const MIN_QUOTA: usize = 1 << 10;
 /// Bytes per group and per listed source.
 const GROUP: usize = 24;
 const SOURCE: usize = 17;
@@ -31,6 +36,11 @@ pub(super) struct Published {
 impl Published {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.leave_at.values().min().copied()
+    }
+
+    /// The bytes that the groups may take.
+    pub(super) fn room(&self, mesh: &Mesh) -> usize {
+        room_of_store(mesh, self.groups.values().map(cost).sum(), MIN_QUOTA..=QUOTA)
     }
 
     /// Returns the entries to publish, with `None` for those to withdraw.
@@ -63,9 +73,10 @@ impl Published {
     }
 }
 
-/// Selects the groups that fit the quota, round-robin over the namespaces and over the pods' links in each.
+/// Selects the groups that fit in `room`, round-robin over the namespaces and over the pods' links in each.
 pub(super) fn within_quota<'a>(
     wanted: &BTreeMap<IpAddr, BTreeMap<u32, Interest>>,
+    mut room: usize,
     namespace_of: impl Fn(u32) -> &'a str,
 ) -> BTreeMap<IpAddr, Interest> {
     let mut ranks = BTreeMap::<u32, usize>::new();
@@ -83,8 +94,7 @@ pub(super) fn within_quota<'a>(
         by_rank.extend(by_namespace.into_iter().map(|(namespace, rank)| (rank, namespace, *group, interest.clone())));
     }
     by_rank.sort_by_key(|(rank, ..)| *rank);
-    let cost = |interest: &Interest| GROUP + SOURCE * source_count(interest);
-    let (mut selected, mut room) = (BTreeMap::new(), QUOTA);
+    let mut selected = BTreeMap::new();
     // Several namespaces may want a group, which takes its room only once.
     for (.., group, interest) in fair_order(by_rank, |(_, namespace, _, interest)| (*namespace, cost(interest))) {
         let bytes = cost(&interest);
@@ -93,6 +103,10 @@ pub(super) fn within_quota<'a>(
         }
     }
     selected
+}
+
+fn cost(interest: &Interest) -> usize {
+    GROUP + SOURCE * source_count(interest)
 }
 
 fn source_count(interest: &Interest) -> usize {
@@ -122,7 +136,7 @@ mod tests {
         };
         (0..5000).for_each(|number| join(1, 0xef00_0000 + number, from(&[1, 2, 3])));
         (0..10).for_each(|number| join(2, 0xefff_0000 + number, from(&[1, 2])));
-        let published = within_quota(&wanted, |_| "");
+        let published = within_quota(&wanted, QUOTA, |_| "");
         assert!((250..=QUOTA / GROUP).contains(&published.len()), "{}", published.len());
         assert_eq!(published.range(IpAddr::from([239, 255, 0, 0])..).count(), 10);
         assert_eq!(published.values().filter(|interest| **interest == Interest::All).count(), published.len() - 10);
@@ -133,7 +147,7 @@ mod tests {
         let joins =
             (0..=100_u32).flat_map(|link| (0..100).map(move |number| (link, 0xef00_0000 + link * 256 + number)));
         let wanted = joins.map(|(link, group)| (IpAddr::from(group.to_be_bytes()), [(link, Interest::All)].into()));
-        let published = within_quota(&wanted.collect(), |link| if link == 100 { "shop" } else { "greedy" });
+        let published = within_quota(&wanted.collect(), QUOTA, |link| if link == 100 { "shop" } else { "greedy" });
         assert_eq!((published.range(IpAddr::from([239, 0, 100, 0])..).count(), published.len()), (100, QUOTA / GROUP));
     }
 

@@ -29,6 +29,7 @@ use crate::ipam::ephemeral::Lifetimes;
 use crate::ipam::owners::prefixes_of;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
+use crate::membership::bindings::BoundRanges;
 use crate::membership::keyrings::{self, KeyringUpdate};
 use crate::paths::native::{self, NativeRecords};
 use crate::paths::probe_socket::Frame;
@@ -131,7 +132,7 @@ impl Node {
                 self.fallback.peer_changed(&self.mesh, origin);
             }
             TcpListeners::ID => self.fallback.peer_changed(&self.mesh, origin),
-            Revocations::ID => {
+            Revocations::ID if !self.mesh.trust().is_revoked_identity(origin) => {
                 for (cluster, record) in self.mesh.gossip().entries_of::<Revocations>(origin).collect::<Vec<_>>() {
                     if self.mesh.trust().accepts_revocation(&cluster, &record) {
                         self.apply_revocation(
@@ -145,7 +146,7 @@ impl Node {
             }
             SecretStatuses::ID => self.io.keyring_peers_changed.insert(origin),
             Ring::ID => self.allocator_feed.ring_changed(origin),
-            FreeSpace::ID | WitnessSets::ID | Seeds::ID => self.allocator_feed.member_changed(origin),
+            FreeSpace::ID | WitnessSets::ID | Seeds::ID | BoundRanges::ID => self.allocator_feed.member_changed(origin),
             SmallBlockSupport::ID => {
                 self.small_blocks.peer_changed(&self.mesh, origin);
                 self.allocator_feed.member_changed(origin);
@@ -229,6 +230,15 @@ impl Node {
         if !changed.is_empty() {
             changed.into_iter().for_each(|peer| self.record_changed(now, peer));
             self.peering.schedule_review(now);
+        }
+    }
+
+    pub(super) fn update_bindings(&mut self, now: Instant) {
+        if let Some(observed) = self.mesh.observe_ranges() {
+            self.io.store.save_in_background("the ranges of other clusters", Update::ClusterRanges(observed));
+        }
+        for peer in self.mesh.update_bindings(now) {
+            self.admission_changed(now, peer);
         }
     }
 

@@ -40,6 +40,7 @@ pub(crate) async fn run_with(
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
     let (mut node, mut inputs) = Node::new(parts, settings, tcp, Instant::now());
+    node.rpc.set_diagnostics(settings.diagnostics.resolve(&node.mesh.config().state_dir));
     let kernel = Arc::clone(&node.io.kernel);
     let fallback_changed = node.fallback.changed();
     let mut cluster_dns = node.io.dns.as_ref().map(|dns| dns.cluster());

@@ -241,7 +241,6 @@ impl NodeHandle {
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
         fn publish_tokens(records: Vec<(TokenId, TokenRecord, bool)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);
-        fn cluster_ranges() -> Vec<String> = node.mesh.trust().cluster_ranges().values();
         fn join_settings(cluster: Option<String>) -> Result<JoinSettings, String> =
             tokens::join_settings(&node.mesh, cluster);
 

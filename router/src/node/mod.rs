@@ -186,7 +186,7 @@ impl Node {
         let gossip = Gossip::new(Arc::clone(&identity), run.incarnation, now);
         let trust = Trust::new(parts.secrets, restored.revocations.clone());
         let mut mesh = Mesh::new(Arc::clone(&config), gossip, trust, events.clone());
-        mesh.confine_clusters(settings.cluster_ranges.clone());
+        mesh.confine_clusters(settings.cluster_ranges.clone(), restored.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
 
         let pods = LocalPods::new(&view.leases, &existing_links(&mut netlink));

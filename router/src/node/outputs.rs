@@ -40,6 +40,8 @@ impl Node {
 
     fn update_allocator(&mut self, now: Instant) {
         self.work.reconciliations += 1;
+        // The allocator must not hear of a peer that this refuses.
+        self.update_bindings(now);
         if self.allocator_feed.has_member_changes() {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);

@@ -82,6 +82,7 @@ impl Node {
         let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(membership::faults::warnings(&self.mesh))
+            .chain(self.rpc.warning(&self.mesh))
             .chain(self.subnets.warnings(&self.mesh))
             .chain(Overflow::warnings(&self.overflows()))
             .collect()

@@ -27,6 +27,7 @@ pub(crate) enum Measurement {
     Probe { steps: Vec<Step>, is_outage: bool, blocked_port: Option<String> },
     EgressFault(Option<String>),
     ControllerFault(Option<String>),
+    ControllerOverflows(Vec<Overflow>),
     DiskFault(Option<String>),
     Bgp(Arc<Bgp>, Vec<Overflow>),
     ServiceProxy(ProxyHealth),
@@ -52,6 +53,7 @@ pub(crate) struct Health {
     pub(crate) service_proxy: ProxyHealth,
     bgp: Arc<Bgp>,
     bgp_overflows: Vec<Overflow>,
+    controller_overflows: Vec<Overflow>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_reasons: Option<Vec<String>>,
@@ -65,6 +67,7 @@ impl Health {
             }
             Measurement::EgressFault(fault) => self.egress_fault = fault,
             Measurement::ControllerFault(fault) => self.controller_fault = fault,
+            Measurement::ControllerOverflows(overflows) => self.controller_overflows = overflows,
             Measurement::DiskFault(fault) => self.disk_fault = fault,
             Measurement::ServiceProxy(health) => self.service_proxy = health,
             Measurement::Bgp(report, overflows) => (self.bgp, self.bgp_overflows) = (report, overflows),
@@ -78,7 +81,7 @@ impl Health {
     }
 
     pub(crate) fn overflows(&self) -> Vec<Overflow> {
-        [&self.service_proxy.overflows[..], &self.bgp_overflows].concat()
+        [&self.service_proxy.overflows[..], &self.bgp_overflows, &self.controller_overflows].concat()
     }
 
     pub(crate) fn bgp(&self) -> Arc<Bgp> {

@@ -5,6 +5,7 @@
 //! so a key is listed after all pod entries have it and unlisted before the first one loses it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use meshwork_api::model::API_VERSION;
@@ -16,13 +17,16 @@ use meshwork_wire::PeerId;
 use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest, LabelRequests, PodLabels};
 use meshwork_wire::record::PodKey;
 
-use crate::ipam::publisher::entry_size;
+use crate::ipam::publisher::{entry_size, room_of_store};
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 use crate::throttle::Throttle;
 
 /// Labels are published up to this size of the node's entries. Pods get more, because an unpublished pod is unknown.
 const LABEL_QUOTA: usize = MAX_ORIGIN / 8 * 5;
+
+/// What labels get even then, so that one namespace's pods cannot leave nothing for another's labels.
+const MIN_LABEL_BYTES: RangeInclusive<usize> = 2 << 10..=6 << 10;
 
 pub(crate) struct Labels {
     /// The latest input from the local policy controller.
@@ -117,8 +121,9 @@ impl Labels {
         for pod in gone.collect::<Vec<_>>() {
             mesh.remove::<PodLabels>(now, &pod);
         }
-        let used: usize = mesh.gossip().own::<PodLabels>().map(|(pod, labels)| entry_size(&pod, &labels)).sum();
-        let mut room = (LABEL_QUOTA + used).saturating_sub(mesh.gossip().own_bytes());
+        let used = published_bytes(mesh);
+        let rest = (LABEL_QUOTA + used).saturating_sub(mesh.gossip().own_bytes());
+        let mut room = rest.max(room_of_store(mesh, used, MIN_LABEL_BYTES));
         let answers = answers.iter().filter_map(|(key, labels)| Some((leases.get(key)?, labels)));
         let (granted, mut refused) = divide(&mut room, answers, |(lease, labels)| {
             (lease.pod.namespace.as_str(), entry_size(&lease.name, labels))
@@ -165,14 +170,17 @@ impl Labels {
         pods.filter_map(|lease| Some((lease.name.clone(), answer(lease)?))).collect()
     }
 
-    /// Withdraws all labels to make room for pods. Returns whether there were any.
+    /// Withdraws the labels to make room for pods, unless they are at their minimum. Returns whether it did.
     pub(crate) fn withdraw(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) -> bool {
+        if published_bytes(mesh) <= *MIN_LABEL_BYTES.end() {
+            return false;
+        }
         let pods: Vec<PodKey> = mesh.gossip().own::<PodLabels>().map(|(pod, _)| pod).collect();
         for pod in &pods {
             mesh.remove::<PodLabels>(now, pod);
         }
-        self.pods_dirty |= !pods.is_empty();
-        !pods.is_empty()
+        self.pods_dirty = true;
+        true
     }
 
     pub(super) fn requested(&self) -> &LabelKeys {
@@ -220,6 +228,10 @@ pub(crate) fn report(mesh: &Mesh) -> SharedLabels {
     SharedLabels { api: API_VERSION, nodes: nodes.collect() }
 }
 
+fn published_bytes(mesh: &Mesh) -> usize {
+    mesh.gossip().own::<PodLabels>().map(|(pod, labels)| entry_size(&pod, &labels)).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -253,7 +265,13 @@ mod tests {
             pod.pod.labels = [("app".into(), "x".repeat(500))].into();
             pod
         }));
+        // The pods' own entries take more than the quota of labels.
+        for pod in &pods[..90] {
+            net.mesh.gossip_mut().put::<meshwork_wire::record::Pods>(net.now, &pod.name, &pod.pod).unwrap();
+        }
+        assert!(net.mesh.gossip().own_bytes() > LABEL_QUOTA);
         labels.update(net.now, &mut net.mesh.writer(), &view(&Vec::from_iter(&pods)).leases, false);
+        assert!(!labels.withdraw(net.now, &mut net.mesh.writer()));
         assert!(net.mesh.gossip().get::<PodLabels>(net.mesh.me(), &pods[100].name).is_some());
         let overflows = labels.overflows();
         assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "greedy"));

@@ -1,7 +1,7 @@
-//! Limits for each calling node: request rate (token bucket), concurrency and replay.
+//! Limits for each calling node: request rate (token bucket), concurrency, replay and log lines.
 
-use std::collections::BTreeSet;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use super::message::Sequence;
 
@@ -17,17 +17,21 @@ pub(super) const MAX_CONCURRENT: usize = 64;
 /// A request may be overtaken by this many later ones, which happens only when its route changes.
 const REORDERING: usize = 32;
 
+pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 pub(super) struct CallerLimits {
     tokens: f64,
     updated: Instant,
     running: usize,
     /// The highest sequence numbers seen.
     seen: BTreeSet<Sequence>,
+    /// When each method was last logged as served or as refused. The names come from `access`, which bounds their number.
+    logged: BTreeMap<(&'static str, bool), Instant>,
 }
 
 impl CallerLimits {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { tokens: BURST, updated: now, running: 0, seen: BTreeSet::new() }
+        Self { tokens: BURST, updated: now, running: 0, seen: BTreeSet::new(), logged: BTreeMap::new() }
     }
 
     /// Charges for a request. Returns whether it is within the limits.
@@ -51,6 +55,15 @@ impl CallerLimits {
             self.seen.pop_first();
         }
         true
+    }
+
+    /// Returns `true` once per [`LOG_INTERVAL`] for each method and outcome.
+    pub(super) fn should_log(&mut self, now: Instant, method: &'static str, is_served: bool) -> bool {
+        let is_due = self.logged.get(&(method, is_served)).is_none_or(|last| now >= *last + LOG_INTERVAL);
+        if is_due {
+            self.logged.insert((method, is_served), now);
+        }
+        is_due
     }
 
     pub(super) const fn begin(&mut self) {

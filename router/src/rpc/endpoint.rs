@@ -11,8 +11,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::callers::CallerLimits;
 use super::message::{Exchange, Message, Role, RpcNonces, Sequence};
-use super::{Call, Caller, Outcome, PendingCall, RPC_TOPIC, Refusal, Request, RpcError};
-use crate::membership::{Access, Mesh, OwnedStore, StoreWriter};
+use super::{
+    Call, Caller, Callers, Outcome, PendingCall, Permission, RPC_TOPIC, Refusal, Request, RpcError, diagnostics,
+};
+use crate::config::RemoteDiagnostics;
+use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 /// Requests that await a response.
 const MAX_PENDING: usize = 1024;
@@ -27,7 +30,8 @@ impl OwnedStore for RpcNonces {
 pub(crate) struct Rpc {
     identity: Arc<Identity>,
     /// Who may call a method.
-    callers_of: fn(&str) -> Option<Access>,
+    callers_of: fn(&str) -> Option<Callers>,
+    diagnostics: RemoteDiagnostics,
     nonce: u64,
     sent: u64,
     pending: BTreeMap<(PeerId, u64), (Exchange, oneshot::Sender<Outcome>)>,
@@ -55,14 +59,23 @@ impl Rpc {
         now: Instant,
         mesh: &mut StoreWriter<'_, Self>,
         identity: Arc<Identity>,
-        callers_of: fn(&str) -> Option<Access>,
+        callers_of: fn(&str) -> Option<Callers>,
     ) -> Self {
         let (nonce, (calls, unaccepted)) = (crate::random::number(), mpsc::channel(MAX_RUNNING));
         if let Err(error) = mesh.put::<RpcNonces>(now, &(), &nonce) {
             tracing::error!(%error, "failed to announce that this node accepts requests");
         }
         let (pending, callers, running) = (BTreeMap::new(), BTreeMap::new(), Arc::new(Semaphore::new(MAX_RUNNING)));
-        Self { identity, callers_of, nonce, sent: 0, pending, callers, running, calls, unaccepted: Some(unaccepted) }
+        let (diagnostics, unaccepted) = (RemoteDiagnostics::default(), Some(unaccepted));
+        Self { identity, callers_of, diagnostics, nonce, sent: 0, pending, callers, running, calls, unaccepted }
+    }
+
+    pub(crate) const fn set_diagnostics(&mut self, diagnostics: RemoteDiagnostics) {
+        self.diagnostics = diagnostics;
+    }
+
+    pub(crate) fn warning(&self, mesh: &Mesh) -> Option<String> {
+        diagnostics::warning(self.diagnostics, mesh)
     }
 
     /// The queue of received calls. Only the first one returned is ever filled.
@@ -81,7 +94,8 @@ impl Rpc {
         let call = PendingCall { peer: name(), outcome };
         if peer == mesh.me() {
             let permit = self.reserve().ok_or_else(|| RpcError::RateLimited { peer: name() })?;
-            self.start(self.authorize(mesh, peer, request), Destination::Local(reply), permit);
+            let authorized = self.authorize(now, mesh, peer, request);
+            self.start(authorized, Destination::Local(reply), permit);
             return Ok(call);
         }
         let unreachable = || RpcError::Unreachable { peer: name() };
@@ -151,14 +165,31 @@ impl Rpc {
             return tracing::debug!(peer = mesh.label(peer), "ignored a request for an earlier process");
         };
         limits.begin();
-        let call = self.authorize(mesh, peer, request);
+        let call = self.authorize(now, mesh, peer, request);
         self.start(call, Destination::Remote { peer, id, exchange }, permit);
     }
 
-    fn authorize(&self, mesh: &Mesh, peer: PeerId, request: Request) -> Call {
-        let is_permitted =
-            (self.callers_of)(&request.method).is_some_and(|callers| mesh.gossip().grants(peer, callers));
-        Call { caller: Caller { peer, is_trusted: mesh.is_trusted(peer) }, is_permitted, request }
+    /// Also logs the peers that call diagnostic methods.
+    fn authorize(&mut self, now: Instant, mesh: &Mesh, peer: PeerId, request: Request) -> Call {
+        let row = (self.callers_of)(&request.method);
+        let permission = match row.filter(|row| mesh.gossip().grants(peer, row.access)) {
+            None => Permission::Forbidden,
+            Some(Callers { diagnostic: None, .. }) => Permission::Granted,
+            Some(_) => {
+                diagnostics::objection(self.diagnostics, mesh, peer).map_or(Permission::Granted, Permission::Declined)
+            }
+        };
+        let is_served = permission == Permission::Granted;
+        if let Some(method) = row.and_then(|row| row.diagnostic)
+            && self.callers.get_mut(&peer).is_some_and(|limits| limits.should_log(now, method, is_served))
+        {
+            let (peer, cluster) = (mesh.label(peer), mesh.cluster_of(peer));
+            match is_served {
+                true => tracing::info!(peer, cluster, method, "served a diagnostic request"),
+                false => tracing::warn!(peer, cluster, method, "refused a diagnostic request"),
+            }
+        }
+        Call { caller: Caller { peer, is_local: peer == mesh.me() }, permission, request }
     }
 
     fn reserve(&self) -> Option<OwnedSemaphorePermit> {

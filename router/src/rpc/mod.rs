@@ -4,6 +4,7 @@
 //! nodes' static keys ([`message`]). A request is executed at most once. Callers may [`repeat`] it.
 
 mod callers;
+mod diagnostics;
 mod endpoint;
 pub(crate) mod message;
 pub(crate) mod repeat;
@@ -17,7 +18,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+pub(crate) use self::diagnostics::{is_host_scoped, make_printable};
 pub(crate) use self::endpoint::{Responder, Rpc};
+use crate::membership::Access;
 
 /// The topic of gossip messages.
 pub(crate) const RPC_TOPIC: u16 = 3;
@@ -28,19 +31,36 @@ pub(crate) const MAX_BODY: usize = 15_000;
 /// Enough for the checks of a connectivity test over a path with a round-trip time of several seconds.
 const MAX_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Starts the text of a [`Refusal::Failed`] that `--remote-diagnostics` caused. Part of the wire format: earlier releases
+/// could not decode another variant, but show this text.
+const DECLINED: &str = "refused the request: ";
+
 /// A kind of request. Bodies are JSON, so that fields can be added with `serde(default)`. It needs a row in `access`.
 pub(crate) trait Method {
     const NAME: &'static str;
     type Request: Serialize + DeserializeOwned + Send + 'static;
     type Response: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The response to a caller that `--remote-diagnostics` excludes, if the method has one.
+    fn declined(_reason: &str) -> Option<Self::Response> {
+        None
+    }
+}
+
+/// A method's row in `access`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Callers {
+    pub(crate) access: Access,
+    /// The method's name, if `--remote-diagnostics` applies to it.
+    pub(crate) diagnostic: Option<&'static str>,
 }
 
 /// The authenticated origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) peer: PeerId,
-    /// It holds a mesh secret, or is in this node's cluster.
-    pub(crate) is_trusted: bool,
+    /// The request came from this node's own control socket.
+    pub(crate) is_local: bool,
 }
 
 /// Why a request failed. `peer` is the responder's nickname.
@@ -54,6 +74,8 @@ pub(crate) enum RpcError {
     Unsupported { peer: String },
     #[error("{peer} refused the request: this cluster's secret does not cover its cluster; run the command there")]
     Forbidden { peer: String },
+    #[error("{peer} {DECLINED}{reason}")]
+    Declined { peer: String, reason: String },
     #[error("too many requests for {peer}; try again in a few seconds")]
     RateLimited { peer: String },
     #[error("{peer}: {message}")]
@@ -111,7 +133,13 @@ impl PendingCall {
             Ok(Ok(Err(Refusal::UnknownMethod))) => Err(RpcError::Unsupported { peer }),
             Ok(Ok(Err(Refusal::Forbidden))) => Err(RpcError::Forbidden { peer }),
             Ok(Ok(Err(Refusal::RateLimited))) => Err(RpcError::RateLimited { peer }),
-            Ok(Ok(Err(Refusal::Failed(message)))) => Err(RpcError::Failed { peer, message }),
+            Ok(Ok(Err(Refusal::Failed(mut message)))) => {
+                make_printable(&mut message);
+                Err(match message.strip_prefix(DECLINED) {
+                    Some(reason) => RpcError::Declined { peer, reason: reason.to_owned() },
+                    None => RpcError::Failed { peer, message },
+                })
+            }
         }
     }
 }
@@ -120,8 +148,17 @@ impl PendingCall {
 #[derive(Debug)]
 pub(crate) struct Call {
     caller: Caller,
-    is_permitted: bool,
+    permission: Permission,
     request: Request,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Permission {
+    Granted,
+    /// The method's row excludes the caller.
+    Forbidden,
+    /// `--remote-diagnostics` excludes the caller, for this reason.
+    Declined(&'static str),
 }
 
 impl Call {
@@ -134,12 +171,18 @@ impl Call {
         self,
         handler: impl FnOnce(Caller, M::Request) -> F,
     ) -> Outcome {
-        if !self.is_permitted {
-            return Err(Refusal::Forbidden);
-        }
-        let request = serde_json::from_slice(&self.request.body)
-            .map_err(|error| Refusal::Failed(format!("invalid {} request: {error}", M::NAME)))?;
-        let response = handler(self.caller, request).await.map_err(Refusal::Failed)?;
+        let response = match self.permission {
+            Permission::Forbidden => return Err(Refusal::Forbidden),
+            Permission::Declined(reason) => {
+                let message = format!("{DECLINED}{reason}");
+                M::declined(&message).ok_or(Refusal::Failed(message))?
+            }
+            Permission::Granted => {
+                let request = serde_json::from_slice(&self.request.body)
+                    .map_err(|error| Refusal::Failed(format!("invalid {} request: {error}", M::NAME)))?;
+                handler(self.caller, request).await.map_err(Refusal::Failed)?
+            }
+        };
         let body = serde_json::to_vec(&response).expect("response types serialize to JSON");
         match body.len() {
             ..=MAX_BODY => Ok(body),

@@ -6,9 +6,10 @@ use meshwork_identity::Secret;
 use meshwork_wire::cluster::Affiliations;
 use tokio::sync::mpsc;
 
-use super::callers::{BURST, CallerLimits, MAX_CONCURRENT};
+use super::callers::{BURST, CallerLimits, LOG_INTERVAL, MAX_CONCURRENT};
 use super::*;
 use crate::access::callers_of;
+use crate::config::RemoteDiagnostics;
 use crate::membership::Mesh;
 use crate::testing::{Fixture, identity, node, secrets};
 
@@ -47,6 +48,7 @@ impl Pair {
         let (now, me) = (net.now, net.mesh.me());
         let caller = Rpc::new(now, &mut net.peer(peer).writer(), identity(2), callers_of);
         let mut server = Rpc::new(now, &mut net.mesh.writer(), identity(1), callers_of);
+        server.set_diagnostics(RemoteDiagnostics::Mesh);
         net.run(2);
         net.peer(peer).reload_record(me);
         Self { calls: server.accept(), net, peer, caller, server }
@@ -112,6 +114,7 @@ async fn a_relay_can_neither_read_nor_replay_nor_alter_a_call() {
     assert!(pair.echo::<true>("next").await.is_ok(), "replays must not use up the caller's rate limit");
 
     pair.server = Rpc::new(pair.net.now, &mut pair.net.mesh.writer(), identity(1), callers_of);
+    pair.server.set_diagnostics(RemoteDiagnostics::Mesh);
     pair.calls = pair.server.accept();
     assert!(!pair.serve::<Echo<true>>(&request), "a replay after a restart");
     pair.net.run(2);
@@ -124,6 +127,42 @@ async fn a_cluster_secret_is_trusted_only_in_its_cluster() {
     assert_eq!(foreign.echo::<true>("a").await, Err(RpcError::Forbidden { peer: "h1".to_owned() }));
     assert!(foreign.echo::<false>("a").await.is_ok());
     assert!(Pair::new(&["--cluster", "edge"], Some("edge")).echo::<true>("a").await.is_ok());
+}
+
+#[tokio::test]
+async fn the_setting_decides_which_holders_of_the_mesh_secret_run_diagnostics() {
+    for (setting, cluster, objection, warns) in [
+        (RemoteDiagnostics::Off, "other", Some("--remote-diagnostics=off"), false),
+        (RemoteDiagnostics::Cluster, "other", None, false),
+        (RemoteDiagnostics::Cluster, "core", Some("--remote-diagnostics=cluster"), false),
+        (RemoteDiagnostics::Mesh, "core", None, false),
+        (RemoteDiagnostics::MeshSinceUpgrade, "core", None, true),
+        (RemoteDiagnostics::MeshSinceUpgrade, "other", None, false),
+    ] {
+        let mut pair = Pair::new(&["--cluster", cluster], None);
+        pair.server.set_diagnostics(setting);
+        match (pair.echo::<true>("a").await, objection) {
+            (Ok(_), None) => {}
+            (Err(RpcError::Declined { peer, reason }), Some(text)) => assert!(peer == "h1" && reason.contains(text)),
+            other => panic!("{setting:?} in {cluster}: {other:?}"),
+        }
+        assert!(pair.echo::<false>("a").await.is_ok(), "netcheck is always served");
+        assert_eq!(pair.server.warning(&pair.net.mesh).is_some(), warns, "{setting:?} in {cluster}");
+    }
+    let mut restricted = Pair::new(&["--cluster", "core"], Some("edge"));
+    restricted.server.set_diagnostics(RemoteDiagnostics::MeshSinceUpgrade);
+    assert_eq!(restricted.server.warning(&restricted.net.mesh), None, "that cluster is refused in any case");
+}
+
+#[test]
+fn a_caller_is_logged_once_per_interval_for_each_method_and_outcome() {
+    let now = Instant::now();
+    let mut limits = CallerLimits::new(now);
+    assert!(
+        limits.should_log(now, "a", true) && limits.should_log(now, "a", false) && limits.should_log(now, "b", true)
+    );
+    assert!(!limits.should_log(now + LOG_INTERVAL / 2, "a", true));
+    assert!(limits.should_log(now + LOG_INTERVAL, "a", true));
 }
 
 #[tokio::test]

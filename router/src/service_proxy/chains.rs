@@ -21,7 +21,7 @@ pub(crate) const UNALLOCATED: &str = "unallocated";
 pub(super) const SCOPES: [Scope; 2] = [Scope::Cluster, Scope::Local];
 
 /// Clients per affinity map. Further clients are balanced without affinity.
-const MAX_AFFINITY_ENTRIES: i32 = 262_144;
+pub(super) const MAX_AFFINITY_ENTRIES: i32 = 262_144;
 
 /// DNAT precedes that of kube-proxy's leftover rules. The first source NAT ends a hook, so `translated` precedes all of
 /// them. `source_nat` follows the guard's `keep_source`.

@@ -28,6 +28,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use meshwork_api::quota::Overflow;
 use meshwork_api::service_proxy::{ProxyFrontend, ProxySummary};
 use meshwork_kubernetes::{DiskCache, Monitor};
 use meshwork_supervisor as supervisor;
@@ -56,6 +57,10 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between two searches for kube-proxy: at least this, and this multiple of a search's duration.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE_FACTOR: u32 = 100;
+
+/// The limits of the pause between two counts of the affinity maps, which is otherwise that multiple of a count's duration.
+const MIN_COUNT_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Load balancers are told to avoid the node once its rules have been out of date for this long.
 const MAX_FAILURE_TIME: Duration = Duration::from_secs(30);
@@ -88,6 +93,7 @@ struct Status {
     flow_fault: Option<String>,
     listener_fault: Option<String>,
     kube_proxy_fault: Option<String>,
+    affinity_overflows: Vec<Overflow>,
 }
 
 /// Whether this node should receive Service traffic.
@@ -160,6 +166,7 @@ impl ServiceProxy {
             runtime.block_on(async {
                 supervisor::spawn("health check server", health_checks::serve(Arc::clone(&own), file));
                 supervisor::spawn("search for kube-proxy", search_for_kube_proxy(Arc::clone(&own)));
+                supervisor::spawn("count of affinity entries", count_affinity(Arc::clone(&own)));
                 supervisor::spawn("service proxy's reporter", report(Arc::clone(&own), node));
                 watches::run(&own, &name, cache, has_rules).await;
             });
@@ -249,7 +256,7 @@ fn health(shared: &Shared) -> ProxyHealth {
     ProxyHealth {
         summary: Some(status.summary.clone()),
         faults: faults.map(|fault| format!("service proxy: {fault}")).collect(),
-        overflows,
+        overflows: overflows.into_iter().chain(status.affinity_overflows.iter().cloned()).collect(),
         blocks_rollout: watches.blocks_rollout || !status.summary.synced,
     }
 }
@@ -261,6 +268,27 @@ async fn search_for_kube_proxy(shared: Arc<Shared>) {
         let fault = spawn_blocking(kube_proxy::fault).await.unwrap_or_default();
         lock(&shared.status).kube_proxy_fault = fault;
         sleep((started.elapsed() * SEARCH_PAUSE_FACTOR).clamp(SEARCH_INTERVAL, 6 * SEARCH_INTERVAL)).await;
+    }
+}
+
+/// Never returns. Listing a large map takes seconds, for which the worker must not wait.
+async fn count_affinity(shared: Arc<Shared>) {
+    loop {
+        let started = Instant::now();
+        match spawn_blocking(affinity::full_maps).await {
+            Ok(Ok(maps)) => {
+                let overflows = if maps.is_empty() {
+                    Vec::new()
+                } else {
+                    affinity::overflows(&maps, lock(&shared.catalog).bindings())
+                };
+                lock(&shared.status).affinity_overflows = overflows;
+            }
+            Ok(Err(error)) => tracing::debug!(%error, "failed to count affinity entries"),
+            // The runtime is shutting down.
+            Err(_) => {}
+        }
+        sleep((started.elapsed() * SEARCH_PAUSE_FACTOR).clamp(MIN_COUNT_INTERVAL, MAX_COUNT_INTERVAL)).await;
     }
 }
 

@@ -159,6 +159,20 @@ fn an_oversized_service_keeps_its_cluster_ip_and_is_reported() {
     assert_eq!((catalog.fault(), catalog.overflows()), (None, Vec::new()));
 }
 
+#[test]
+fn a_full_affinity_map_is_attributed_to_the_largest_namespace() {
+    let (mut catalog, mut clients) = (catalog(), std::collections::BTreeMap::new());
+    for (number, namespace, count) in [(1, "greedy", 100_000), (2, "greedy", 150_000), (3, "shop", 12_000)] {
+        let mut object = service(number, json!({ "sessionAffinity": "ClientIP" }));
+        (object["metadata"]["namespace"], object["metadata"]["name"]) = (json!(namespace), json!(format!("s{number}")));
+        catalog.on_service(put(object));
+        clients.insert(crate::datapath::kernel::balancer::key(frontend(&format!("10.96.0.{number}:80"))), count);
+    }
+    catalog.take_changes();
+    let overflows = super::affinity::overflows(&[clients], catalog.bindings());
+    assert!(overflows.iter().map(|overflow| (&*overflow.namespace, &*overflow.name)).eq([("greedy", "s2")]));
+}
+
 /// A Service of a tenant that asks for 250,000 elements, with one endpoint slice.
 fn add_large_service(catalog: &mut Catalog, tenant: u8, number: u8) {
     let addresses = Vec::from_iter((0..248).map(|last| format!("100.{tenant}.{number}.{last}")));

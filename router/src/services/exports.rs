@@ -12,6 +12,7 @@ use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Service
 
 use super::{SERVICE_QUOTA, combined, is_label, published_size};
 use crate::ipam::allocator::View;
+use crate::ipam::publisher::room_of_store;
 use crate::membership::{OwnedStore, StoreWriter};
 
 /// The source of exports that an operator makes with `meshctl`.
@@ -19,6 +20,9 @@ pub const HOST: &str = "host";
 
 /// `mesh-cluster` and operators.
 const SOURCES: [&str; 2] = ["kubernetes", HOST];
+
+/// What remains of [`SERVICE_QUOTA`] on a node whose other entries are at their limits.
+const MIN_SERVICE_BYTES: usize = 2 << 10;
 
 /// Why a service cannot be exported.
 #[derive(Debug, thiserror::Error)]
@@ -155,19 +159,23 @@ impl Exports {
         let combined = records.into_iter().filter_map(|(key, records)| Some((key.clone(), combined(records)?)));
         let manual = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key);
         let manual: BTreeSet<_> = manual.filter(|key| key.namespace != TEST_NAMESPACE).collect();
-        let (wanted, excess) = fitting(combined.collect(), &manual);
+        let published = Vec::from_iter(mesh.gossip().own::<ServicesStore>());
+        let used = published.iter().map(|(key, record)| published_size(key, record)).sum();
+        let room = room_of_store(mesh, used, MIN_SERVICE_BYTES..=SERVICE_QUOTA);
+        let (wanted, excess) = fitting(combined.collect(), &manual, room);
         if excess.keys().any(|key| manual.contains(key)) {
             let wanted = wanted.iter().chain(&excess).map(|(key, record)| published_size(key, record)).sum();
-            return Err(ExportError::TooMany { wanted });
+            return Err(if wanted > SERVICE_QUOTA {
+                ExportError::TooMany { wanted }
+            } else {
+                PublishError::Origin.into()
+            });
         }
         let excess = excess.keys().filter(|key| key.namespace != TEST_NAMESPACE);
-        let message = format!(
-            "not exported from a node, because its namespace has used up its share of the node's {SERVICE_QUOTA} bytes for \
-             exports; export fewer Services, ports or endpoints"
-        );
-        self.overflows = Overflow::of_node("Service", excess.map(|key| (&*key.namespace, &*key.name)), &message);
-        let published: Vec<ServiceKey> = mesh.gossip().own::<ServicesStore>().map(|(key, _)| key).collect();
-        for key in published.iter().filter(|key| !wanted.contains_key(*key)) {
+        let message = "not exported from a node, because its namespace has used up its share of the node's room for exports; \
+                       export fewer Services, ports or endpoints";
+        self.overflows = Overflow::of_node("Service", excess.map(|key| (&*key.namespace, &*key.name)), message);
+        for (key, _) in published.iter().filter(|(key, _)| !wanted.contains_key(key)) {
             mesh.remove::<ServicesStore>(now, key);
         }
         Ok(wanted.iter().try_for_each(|(key, record)| mesh.put::<ServicesStore>(now, key, record))?)
@@ -178,17 +186,18 @@ fn local_addresses(view: &View) -> BTreeSet<IpAddr> {
     view.leases.values().flat_map(|lease| view.usable(lease)).collect()
 }
 
-/// Splits services into those within the quota and the rest. The operator's come first, namespaces share what is left, and a
+/// Splits services into those that fit in `room` and the rest. The operator's come first, namespaces share what is left, and a
 /// connectivity test displaces nothing. Within a namespace the oldest come first, and those without local endpoints last,
 /// because only their names would be missing.
 fn fitting(
     mut wanted: Vec<ExportedService>,
     manual: &BTreeSet<&ServiceKey>,
+    mut room: usize,
 ) -> (BTreeMap<ServiceKey, ServiceRecord>, BTreeMap<ServiceKey, ServiceRecord>) {
     wanted.sort_by_key(|(_, record)| (record.endpoints.is_empty(), record.since_s));
     let (tests, rest): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|(key, _)| key.namespace == TEST_NAMESPACE);
     let (operators, tenants): (Vec<_>, Vec<_>) = rest.into_iter().partition(|(key, _)| manual.contains(key));
-    let (mut room, mut within, mut excess) = (SERVICE_QUOTA, BTreeMap::new(), BTreeMap::new());
+    let (mut within, mut excess) = (BTreeMap::new(), BTreeMap::new());
     for services in [operators, tenants, tests] {
         let (granted, refused) =
             divide(&mut room, services, |(key, record)| (key.namespace.as_str(), published_size(key, record)));
@@ -215,7 +224,11 @@ fn with_local_endpoints(source: &str, exported: &[ExportedService], held: &BTree
 
 #[cfg(test)]
 mod tests {
+    use meshwork_gossip::limits::MAX_ORIGIN;
+    use meshwork_wire::record::Pods;
+
     use super::*;
+    use crate::ipam::publisher::POD_QUOTA;
     use crate::testing::{Fixture, lease, view};
 
     /// A service with one endpoint, at `10.32.0.<pod>` or else on the host.
@@ -263,6 +276,30 @@ mod tests {
     }
 
     #[test]
+    fn a_namespace_cannot_fill_the_nodes_entries_with_pods_and_exports_together() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        for number in 0..=u8::MAX {
+            let mut pod = lease(&number.to_string(), number);
+            pod.pod.name = "x".repeat(253);
+            if mesh.gossip().own_bytes() < POD_QUOTA {
+                mesh.gossip_mut().put::<Pods>(now, &pod.name, &pod.pod).unwrap();
+            }
+        }
+        let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
+        let (key, record) = service("web", Some(2));
+        let web = (ServiceKey { namespace: "shop".to_owned(), ..key }, record);
+        let many = (0..1000).map(|number| service(&format!("a{number}"), Some(2)));
+        let many = Vec::from_iter(many.chain([web.clone()]));
+        let mut replace = || {
+            exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many).unwrap();
+            published(mesh.gossip())
+        };
+        let first = replace();
+        assert!(first.contains(&web) && first.len() > 100 && replace() == first);
+        assert!(mesh.gossip().own_bytes() <= MAX_ORIGIN - 4096, "the ring keeps some room");
+    }
+
+    #[test]
     fn a_restored_export_is_published_until_its_lease_is_released() {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
         let web = vec![service("web", Some(2))];
@@ -304,9 +341,9 @@ mod tests {
         };
         let (manual, served) = (exported(9999, 0), exported(9998, 1));
         let few: Vec<ExportedService> = (0..9).map(|number| exported(number, 0)).collect();
-        assert!(fitting(few, &BTreeSet::new()).1.is_empty());
+        assert!(fitting(few, &BTreeSet::new(), SERVICE_QUOTA).1.is_empty());
         let many = (0..1000).map(|number| exported(number, 0)).chain([served.clone(), manual.clone()]);
-        let (published, unpublished) = fitting(many.collect(), &BTreeSet::from([&manual.0]));
+        let (published, unpublished) = fitting(many.collect(), &BTreeSet::from([&manual.0]), SERVICE_QUOTA);
         assert!(published.contains_key(&manual.0) && published.contains_key(&served.0) && published.len() > 100);
         assert_eq!(published.len() + unpublished.len(), 1002);
         let size: usize = published.iter().map(|(key, record)| published_size(key, record)).sum();

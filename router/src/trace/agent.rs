@@ -28,7 +28,7 @@ use crate::health::packet::Protocol;
 use crate::loss;
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::health::BLOCKED_PORT;
-use crate::rpc::{Call, Method, Outcome, Refusal};
+use crate::rpc::{Call, Caller, Method, Outcome, Refusal, is_host_scoped};
 
 /// Each session adds two chains to every netfilter hook. A trace has up to four at a time.
 const MAX_SESSIONS: usize = 16;
@@ -82,10 +82,10 @@ impl Agent {
         match call.method() {
             Resolve::NAME => call.serve::<Resolve, _>(|_, request| lookup::resolve(self.dns.as_deref(), request)).await,
             OpenSource::NAME => {
-                call.serve::<OpenSource, _>(|by, request| text(self.open_source(by.peer, request, false))).await
+                call.serve::<OpenSource, _>(|by, request| text(self.open_source(by, request, false))).await
             }
             OpenOutside::NAME => {
-                call.serve::<OpenOutside, _>(|by, request| text(self.open_source(by.peer, request.0, true))).await
+                call.serve::<OpenOutside, _>(|by, request| text(self.open_source(by, request.0, true))).await
             }
             DescribeAnnouncement::NAME => {
                 call.serve::<DescribeAnnouncement, _>(|_, request| text(self.announcement(request.address))).await
@@ -112,10 +112,19 @@ impl Agent {
 
     async fn open_source(
         &self,
-        caller: PeerId,
+        caller: Caller,
         request: OpenSource,
         is_outside: bool,
     ) -> Result<Result<Source, TraceStep>, AgentError> {
+        if !caller.is_local
+            && let Some(address) = self.host_scoped_address(&request, is_outside)
+        {
+            let detail = format!(
+                "not sent: {address} is a loopback, link-local or similar address, which a node does not probe for \
+                 other nodes; run the trace on that node"
+            );
+            return Ok(Err(TraceStep::ok(TraceStage::Source, "", detail).unknown(TraceCause::Forbidden)));
+        }
         let OpenSource { pod, protocol, mut server, lifetime_ms } = request;
         let (permit, surroundings) = (self.permit()?, self.surroundings().await?);
         if is_outside && !self.may_enter(pod, server.ip(), &surroundings).await? {
@@ -145,10 +154,19 @@ impl Agent {
             })
         });
         Ok(started.await?.map(|(session, flow, mtu)| Source {
-            session: self.register(caller, session, permit, lifetime_ms),
+            session: self.register(caller.peer, session, permit, lifetime_ms),
             flow,
             mtu: mtu.try_into().unwrap_or(u16::MAX),
         }))
+    }
+
+    /// Names are resolved before a session is opened, so this covers them too. Replies go to an outside source, which
+    /// therefore counts as a destination. The node's DNS server is exempt, because a pod's lookup is traced to it.
+    fn host_scoped_address(&self, request: &OpenSource, is_outside: bool) -> Option<IpAddr> {
+        let is_own_dns = request.protocol != Protocol::Icmp
+            && self.dns.as_ref().is_some_and(|dns| dns.for_pods().contains(&request.server));
+        let destinations = [(!is_own_dns).then_some(request.server.ip()), request.pod.filter(|_| is_outside)];
+        destinations.into_iter().flatten().find(|address| is_host_scoped(*address))
     }
 
     /// A trace must not make this node send packets with a foreign source to arbitrary hosts.

@@ -19,14 +19,14 @@ use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
 use super::flow::Flow;
 use super::lookup::is_cluster_service;
 use super::protocol::{
-    Close, DescribeAnnouncement, DescribePath, DescribeRoute, End, Observation, Observe, OpenOutside, OpenSource,
-    OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
+    Author, Close, DescribeAnnouncement, DescribePath, DescribeRoute, End, Observation, Observe, OpenOutside,
+    OpenSource, OpenWatch, Probe, Remedies, Resolve, SessionId, Source,
 };
 use super::timing::Timing;
 use super::verdict::{Evidence, diagnose_path, on_node, unobservable};
 use crate::health::packet::Protocol;
 use crate::node::{NodeGone, NodeHandle};
-use crate::rpc::{Method, RpcError};
+use crate::rpc::{Method, RpcError, make_printable};
 use crate::service_proxy::ServiceProxy;
 use crate::services::Frontend;
 
@@ -126,7 +126,15 @@ pub(crate) async fn run(
             finding.add_to(&mut trace.steps);
         }
     }
-    Ok(TraceReport::new(trace.steps))
+    Ok(report(trace.steps))
+}
+
+/// Any text of a step may come from another node, and not every client of the API filters it.
+fn report(mut steps: Vec<Step>) -> TraceReport {
+    for Step { node, detail, rule, remedy, .. } in &mut steps {
+        [node, detail].into_iter().chain(rule).chain(remedy).for_each(make_printable);
+    }
+    TraceReport::new(steps)
 }
 
 /// The packet enters at the destination's node, or at this one if the destination is a Service address.
@@ -493,8 +501,11 @@ impl Trace<'_> {
         M: Method<Request = M, Response: Remedies>,
     {
         let mut response = self.node.call::<M>(peer, request, timeout).await?;
-        if !self.node.is_trusted(peer).await.unwrap_or(false) {
-            response.discard_remedies();
+        let known = self.directory.peers.iter().find(|known| known.id == peer);
+        if !known.is_some_and(|known| known.is_self) {
+            let name = known.map(|known| known.nickname.clone()).filter(|nickname| !nickname.is_empty());
+            let is_trusted = self.node.is_trusted(peer).await.unwrap_or(false);
+            response.attribute(&Author { name: name.unwrap_or_else(|| peer.short()), is_trusted });
         }
         Ok(response)
     }
@@ -527,5 +538,19 @@ impl Drop for OpenSession {
         let (node, peer, session) = (self.node.clone(), self.peer, self.id);
         // If this fails, the session expires by itself.
         tokio::spawn(async move { node.call::<Close>(peer, Close { session }, TIMEOUT).await });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_holds_no_control_characters() {
+        let mut step = Step::ok(Stage::Firewall, "h\x1b", "a\nb").failed(Cause::Firewall, "run `a`\r\u{202e}");
+        step.rule = Some("\u{9b}".to_owned());
+        let Step { node, detail, rule, remedy, .. } = report(vec![step]).steps.remove(0);
+        let texts = [node, detail, rule.unwrap(), remedy.unwrap()].map(|text| text.replace('\u{fffd}', "?"));
+        assert_eq!(texts, ["h?", "a?b", "?", "run `a`??"]);
     }
 }

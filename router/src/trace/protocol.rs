@@ -1,4 +1,4 @@
-//! The coordinator's requests to agents. Only trusted peers may make them: they send packets as a pod or reveal rules.
+//! The coordinator's requests to agents. They send packets as a pod or reveal rules, so `access` limits the callers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -202,60 +202,77 @@ pub(super) struct RouteFacts {
     pub(super) advertiser: PeerName,
 }
 
-/// A response that may hold remedies. Operators run them as root, so only those of trusted nodes are shown.
-pub(super) trait Remedies {
-    fn discard_remedies(&mut self);
+/// The other node that wrote a response.
+pub(super) struct Author {
+    pub(super) name: String,
+    /// It holds a mesh secret, or is in this node's cluster.
+    pub(super) is_trusted: bool,
 }
 
-impl Remedies for TraceStep {
-    fn discard_remedies(&mut self) {
-        self.detail = format!("according to that node: {}", self.detail);
-        if let Some(remedy) = &mut self.remedy {
-            *remedy = "not shown, because that node has only its own cluster's secret; run the trace there".to_owned();
+impl Author {
+    fn quote(&self, remedy: &str) -> String {
+        match self.is_trusted {
+            true => format!("suggested by {}, so check any command before you run it: {remedy}", self.name),
+            false => "not shown, because that node has only its own cluster's secret; run the trace there".to_owned(),
         }
     }
 }
 
+/// A response that may hold remedies. Operators run them as root, so another node's are marked as such, and shown
+/// only if it is trusted.
+pub(super) trait Remedies {
+    fn attribute(&mut self, author: &Author);
+}
+
+impl Remedies for TraceStep {
+    fn attribute(&mut self, author: &Author) {
+        if !author.is_trusted {
+            self.detail = format!("according to that node: {}", self.detail);
+        }
+        self.remedy = self.remedy.as_deref().map(|remedy| author.quote(remedy));
+    }
+}
+
 impl Remedies for Resolved {
-    fn discard_remedies(&mut self) {
-        self.step.discard_remedies();
+    fn attribute(&mut self, author: &Author) {
+        self.step.attribute(author);
     }
 }
 
 impl Remedies for Result<Source, TraceStep> {
-    fn discard_remedies(&mut self) {
+    fn attribute(&mut self, author: &Author) {
         if let Err(step) = self {
-            step.discard_remedies();
+            step.attribute(author);
         }
     }
 }
 
 impl Remedies for SessionId {
-    fn discard_remedies(&mut self) {}
+    fn attribute(&mut self, _: &Author) {}
 }
 
 impl Remedies for Option<RouteFacts> {
-    fn discard_remedies(&mut self) {}
+    fn attribute(&mut self, _: &Author) {}
 }
 
 impl Remedies for Option<Loss> {
-    fn discard_remedies(&mut self) {}
+    fn attribute(&mut self, _: &Author) {}
 }
 
 impl Remedies for Observation {
-    fn discard_remedies(&mut self) {
+    fn attribute(&mut self, author: &Author) {
         for leg in self.request.iter_mut().chain(&mut self.reply) {
             if let End::Dropped(step) = &mut leg.end {
-                step.discard_remedies();
+                step.attribute(author);
             }
         }
     }
 }
 
 impl Remedies for PathFacts {
-    fn discard_remedies(&mut self) {
-        if let Some(finding) = &mut self.blocked_port {
-            finding.truncate(finding.find("; ").unwrap_or(finding.len()));
+    fn attribute(&mut self, author: &Author) {
+        if let Some((detail, remedy)) = self.blocked_port.as_ref().and_then(|finding| finding.split_once("; ")) {
+            self.blocked_port = Some(format!("{detail}; {}", author.quote(remedy)));
         }
     }
 }

@@ -250,6 +250,9 @@ impl Evidence {
         match path.kind {
             PathKind::Relay => {
                 let address = path.endpoint.map_or("ADDRESS:PORT".to_owned(), |endpoint| endpoint.to_string());
+                // The nickname is the peer's choice, and goes into a command.
+                let is_plain = source.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
+                let source = if is_plain { source } else { "NODE" };
                 step(format!("to {target} relayed by {}{over}, encrypted{rtt}: {}", path.via.join(", "), path.reason))
                     .warning(
                         Cause::Relayed,
@@ -399,7 +402,7 @@ fn policy_step(stage: Stage, node: &str, request: &Leg, observation: &Observatio
 
 const fn cause_of(error: &RpcError) -> Cause {
     match error {
-        RpcError::Forbidden { .. } => Cause::Forbidden,
+        RpcError::Forbidden { .. } | RpcError::Declined { .. } => Cause::Forbidden,
         RpcError::Unsupported { .. } => Cause::PeerTooOld,
         RpcError::Unreachable { .. } | RpcError::Timeout { .. } => Cause::NodeUnreachable,
         _ => Cause::Other,

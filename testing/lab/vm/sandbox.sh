@@ -35,7 +35,8 @@ step_sandbox() {
     guest 'printf "%s\n" MESH_AWS_ROUTE_TABLE=rtb-0000000a MESH_AWS_NODE_SUBNET=203.0.113.0/24 AWS_EC2_METADATA_DISABLED=true \
         AWS_REGION=us-east-1 AWS_ENDPOINT_URL=http://127.0.0.1:9 >/etc/meshwork/mesh-aws.env'
     guest "sed -i -E '/^(Protect|Restrict|Private|Temporary|Bind|ReadOnly|ReadWrite|Inaccessible|SystemCall|Capability|NoNew|Device|Lock|Memory)/d' \
-        /lib/systemd/system/mesh*.service; systemctl daemon-reload; systemctl restart $SERVICES; meshctl status --wait"
+        /lib/systemd/system/mesh*.service; systemctl daemon-reload"
+    check "the services start without the sandbox" guest "systemctl restart $SERVICES; meshctl status --wait --timeout 180"
     for unit in $SERVICES; do
         check "control: $unit is unconfined without the sandbox" \
             prints '^syscalls setuid modules /usr/bin /etc/systemd/system /proc/sys/kernel/core_pattern end$' excess_of "$unit"
@@ -57,7 +58,8 @@ step_sandbox() {
     check "the policy is still enforced" fails inside remote ping -c 2 -W 3 "$db4"
     check "a namespace that is created now attaches" guest 'ip netns add late; meshctl --timeout 120 attach late'
     check "meshd sees that namespace" prints nsfs in_unit meshwork 'stat -f -c %T /run/netns/late'
-    check "no lease looks orphaned" guest '! meshctl --timeout 120 ipam reclaim --dry-run | grep -E "late|box|web"'
+    check "no lease looks orphaned" guest \
+        'orphans=$(meshctl --timeout 120 ipam reclaim --dry-run) && ! echo "$orphans" | grep -E "late|box|web"'
     check "meshd restores a sysctl" guest \
         'sysctl -qw net.ipv4.ip_forward=0; systemctl reload meshwork; until [ $(sysctl -n net.ipv4.ip_forward) = 1 ]; do sleep 1; done'
     check_traffic sandboxed
@@ -68,5 +70,6 @@ step_sandbox() {
     check "that path stays writable" in_unit mesh-npc 'test -w /srv'
     guest 'rm -r /etc/meshwork/mesh-npc.env /etc/systemd/system/mesh-npc.service.d; systemctl daemon-reload; systemctl restart mesh-npc'
     check "control: without the drop-in it is not" in_unit mesh-npc 'test ! -w /srv'
-    check "the node is healthy" guest 'meshctl status --wait'
+    check "an upgrade succeeds while meshd is stopped" guest 'systemctl stop meshwork; rm -r /run/meshwork/sidecars; dpkg -i meshwork.deb'
+    check "the node is healthy" guest 'systemctl start meshwork; meshctl status --wait --timeout 180'
 }

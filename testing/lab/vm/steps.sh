@@ -111,7 +111,7 @@ step_docker_network() {
     check "the container returns with Docker" eventually prints web fetch $STORE
     check "the attached container is attached again" eventually prints web fetch "$web4"
     web_pid=$(guest 'docker inspect -f "{{.State.Pid}}" web')
-    # A reattached container keeps only its IPv4 address.
+    # A reattached container keeps its IPv4 address, but gets another IPv6 address.
     web6=$(guest "nsenter --net --target $web_pid ip -6 -o address show scope global" | sed -n 's|.*inet6 \([^/]*\)/.*|\1|p')
 }
 

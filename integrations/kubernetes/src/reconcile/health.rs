@@ -36,6 +36,7 @@ pub(super) async fn report(
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
+    let admission = super::admission::warning(client.clone());
     let (mut outdated, mut has_reported) = (None, false);
     loop {
         if outdated.is_none() && monitor.is_connected() {
@@ -54,6 +55,7 @@ pub(super) async fn report(
         }
         let mut findings = secrets.borrow().clone();
         findings.warnings.extend(access_warning(&socket).into_iter().chain(overflows.warnings()));
+        findings.warnings.extend(admission.borrow().map(str::to_owned));
         health.faults.extend(findings.faults);
         let has_problems = health.blocks_rollout || !health.faults.is_empty() || !findings.warnings.is_empty();
         let written = match (has_problems, has_reported) {

@@ -3,6 +3,7 @@
 //! Each pass compares the watched Nodes with the daemon's status. Only retry schedules carry over between passes. While either
 //! side is unreachable, its last known state applies.
 //!
+//! - [`admission`]: warns of a missing admission policy
 //! - [`health`]: reports failing watches and CNI faults to the daemon
 //! - [`condition`]: maintains the Node's `NetworkUnavailable` condition
 //! - [`nodes`]: selects dial targets and peers to remove
@@ -10,6 +11,7 @@
 //! - [`rotation`]: stores rotated secrets in the Secret
 //! - [`stored_secrets`]: decides what the Secret must contain
 
+mod admission;
 mod condition;
 mod health;
 mod nodes;

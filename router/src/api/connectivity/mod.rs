@@ -26,7 +26,7 @@ use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::connectivity::{Client, ClusterTarget, PairTarget, Participant};
 use crate::node::NodeGone;
-use crate::rpc::{Caller, Method, RpcError};
+use crate::rpc::{Caller, Method, RpcError, is_host_scoped, make_printable};
 
 /// Covers gossip and the rounds of a client on the slowest path.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -48,6 +48,11 @@ impl Method for Step {
     const NAME: &'static str = "connectivity";
     type Request = TestRequest;
     type Response = TestResponse;
+
+    /// Callers of every release then only ping this node, instead of reporting a fault.
+    fn declined(reason: &str) -> Option<TestResponse> {
+        Some(TestResponse::Forbidden { reason: format!("the node {reason}") })
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +71,8 @@ enum StepError {
     NoRules,
     #[error("mesh-npc is too old for connectivity tests; upgrade it")]
     OutdatedController,
+    #[error("cannot test {0}: it is a loopback, link-local or similar address; check the destination node's pod range")]
+    HostScoped(IpAddr),
     #[error("cannot use a test endpoint's link: {0}; see `meshctl status`")]
     Link(#[from] std::io::Error),
     #[error(transparent)]
@@ -85,11 +92,17 @@ pub(super) async fn forward(State(services): State<Services>, Body(request): Bod
         Action::Create | Action::CheckCluster => SLOW_STEP_TIMEOUT,
         Action::CheckPair { .. } => PAIR_TIMEOUT,
     };
-    Ok(Json(match services.node.call::<Step>(request.node, request, timeout).await {
+    let mut response = match services.node.call::<Step>(request.node, request, timeout).await {
         Err(error @ RpcError::Unsupported { .. }) => TestResponse::Outdated { reason: error.to_string() },
         Err(error @ RpcError::Forbidden { .. }) => TestResponse::Forbidden { reason: error.to_string() },
         response => response?,
-    }))
+    };
+    match &mut response {
+        TestResponse::Checked { results } => results.iter_mut().for_each(|result| make_printable(&mut result.detail)),
+        TestResponse::Outdated { reason } | TestResponse::Forbidden { reason } => make_printable(reason),
+        TestResponse::Created { .. } | TestResponse::Done => {}
+    }
+    Ok(Json(response))
 }
 
 pub(super) async fn perform(context: Context, caller: Caller, request: TestRequest) -> Result<TestResponse, String> {
@@ -135,9 +148,11 @@ async fn check_pair(
     let ping_node = async || {
         let overlay = node.node_pods([participant.node].into()).await?.into_iter().flat_map(|node| node.overlay);
         let overlay: Vec<IpAddr> = overlay.collect();
+        refuse_host_scoped(&overlay)?;
         with_client(endpoints, rtt, move |client| client.check_node(&overlay, permitted)).await
     };
     let Some(server) = server else { return ping_node().await };
+    refuse_host_scoped(&server.addresses)?;
     let (name, mut is_known, mut service) = (participant.server(), false, Vec::new());
     for _ in 0..(GOSSIP_TIMEOUT + rtt.unwrap_or_default() * 2).as_millis() / GOSSIP_POLL_INTERVAL.as_millis() {
         let pods = node.node_pods([participant.node].into()).await?.into_iter().flat_map(|node| node.pods);
@@ -162,6 +177,14 @@ async fn check_pair(
     }
     let target = PairTarget { participant, server, service };
     with_client(endpoints, rtt, move |client| client.check_pair(&target, permitted)).await
+}
+
+/// The destination node publishes its own addresses, so gossip alone does not make them safe to probe.
+fn refuse_host_scoped(addresses: &[IpAddr]) -> Result<(), StepError> {
+    addresses
+        .iter()
+        .find(|address| is_host_scoped(**address))
+        .map_or(Ok(()), |found| Err(StepError::HostScoped(*found)))
 }
 
 async fn check_cluster(services: &Services, endpoints: &Endpoints) -> Result<Vec<CheckResult>, StepError> {

@@ -98,6 +98,7 @@ fn a_destination_that_does_not_take_part_gives_a_partial_result() {
     for (error, cause, if_silent) in [
         (RpcError::Unsupported { peer: peer() }, Cause::PeerTooOld, Cause::NoReply),
         (RpcError::Forbidden { peer: peer() }, Cause::Forbidden, Cause::NoReply),
+        (RpcError::Declined { peer: peer(), reason: String::new() }, Cause::Forbidden, Cause::NoReply),
         (RpcError::Timeout { peer: peer(), timeout: Duration::ZERO }, Cause::NodeUnreachable, Cause::PathDown),
     ] {
         let report = TraceReport::new(evidence(healthy().at_source, Err(error.clone())).steps());

@@ -1,8 +1,11 @@
-//! A host ignores router advertisements from its pods. Checked with `ip`.
+//! A pod can neither use another's address nor act as its host's router.
 
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use meshwork_lab::{Host, Lab, Namespace, Progress, eventually, figure};
+use meshwork_lab::{Host, Lab, Namespace, Pod, Progress, eventually, figure};
+
+use crate::support::wait_until;
 
 /// Sends a high-preference router advertisement with a prefix (RFC 4861, section 4.2) on the given interface.
 const ADVERTISE: &str = "
@@ -15,6 +18,31 @@ advertisement = struct.pack('!BBHBBHII', 134, 0, 0, 64, 0x08, 1800, 0, 0)
 prefix = struct.pack('!BBBBIII', 3, 4, 64, 0xc0, 86400, 14400, 0) + socket.inet_pton(socket.AF_INET6, '2001:db8:bad::')
 sender.sendto(advertisement + prefix, ('ff02::1', 0, 0, index))
 ";
+
+#[test]
+fn a_pod_sends_only_from_its_own_addresses() {
+    let lab = Lab::build("roguesource").unwrap().hosts(2).up().unwrap();
+    let host = lab.host(1);
+    let [rogue, victim, near] = ["rogue", "victim", "near"].map(|name| host.pod(name).unwrap());
+    let far = lab.host(2).pod("far").unwrap();
+    let bind = |pod: &Pod, address: IpAddr| pod.namespace().run(|| UdpSocket::bind((address, 0))).unwrap().unwrap();
+    for (family, (own, stolen)) in rogue.addresses().iter().zip(victim.addresses()).enumerate() {
+        let words = ["ip", "address", "add", &stolen.to_string(), "dev", "lo"].map(str::to_owned);
+        rogue.exec(words.into_iter().chain(stolen.is_ipv6().then(|| "nodad".to_owned()))).unwrap();
+        for target in [&near, &far] {
+            let (receiver, blocked) = (bind(target, target.addresses()[family]), wrong_sources(host));
+            receiver.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+            // The genuine packet follows the forged one on the same path.
+            wait_until("a packet from the pod's own address", || {
+                for source in [stolen, own] {
+                    bind(&rogue, *source).send_to(b"x", receiver.local_addr().unwrap()).unwrap();
+                }
+                receiver.recv_from(&mut [0; 8]).inspect(|(_, source)| assert_eq!(source.ip(), *own)).is_ok()
+            });
+            assert!(wrong_sources(host) > blocked, "the packet from {stolen} was dropped and counted");
+        }
+    }
+}
 
 #[test]
 fn a_pods_router_advertisement_is_ignored() {

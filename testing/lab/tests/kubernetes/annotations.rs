@@ -25,7 +25,8 @@ fn annotations_choose_pools_and_addresses() {
     let flags = [WITHOUT_ACCOUNTS.to_owned(), "--authorization-mode=RBAC".to_owned()];
     let tokens = "node,system:serviceaccount:kube-system:meshwork,node\n";
     let api = ApiServer::start_at(one.namespace(), &one.directory(), &one.underlay()[0].to_string(), &flags, tokens);
-    let installed = kubectl(one, &api, &["apply", "--validate=false", "-f", MANIFEST]);
+    let installed =
+        kubectl(one, &api, &["apply", "--validate=false", "-f", crate::pod_network::ADMISSION_POLICY, "-f", MANIFEST]);
     assert!(installed.status.success(), "{installed:?}");
     for (name, annotations) in [
         ("plain", json!({ "meshwork/reserved-ips": "10.32.9.9" })),

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::server::{ApiServer, WITHOUT_ACCOUNTS};
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/meshwork.yaml");
+pub(crate) const ADMISSION_POLICY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/admission-policy.yaml");
 
 #[test]
 fn a_new_mesh_adopts_the_pod_cidr_and_an_existing_one_keeps_its_range() {
@@ -88,7 +89,7 @@ fn an_unusual_api_server_port_is_exempt_from_node_encryption(host: &Host, api: &
     }
 }
 
-/// Starts an API server with the Service range of k3s, and applies the manifest.
+/// Starts an API server with the Service range of k3s, and applies both manifests.
 pub(crate) fn install(host: &Host) -> ApiServer {
     let flags = [
         WITHOUT_ACCOUNTS,
@@ -99,7 +100,11 @@ pub(crate) fn install(host: &Host) -> ApiServer {
     let (token, address) = ("node,system:serviceaccount:kube-system:meshwork,node\n", host.underlay()[0].to_string());
     let api = ApiServer::start_at(host.namespace(), &host.directory(), &address, &flags.map(str::to_owned), token);
     api.kubeconfig_in(&host.directory(), "node");
-    let output = crate::policy_input::kubectl(host, &api, &["apply", "--validate=false", "-f", MANIFEST]);
+    let output = crate::policy_input::kubectl(
+        host,
+        &api,
+        &["apply", "--validate=false", "-f", ADMISSION_POLICY, "-f", MANIFEST],
+    );
     assert!(output.status.success(), "{output:?}");
     api
 }

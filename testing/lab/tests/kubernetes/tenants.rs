@@ -36,7 +36,19 @@ fn only_a_namespace_that_names_an_isolated_pool_enters_it_except_after_an_upgrad
     cluster.prepare("second", None);
     assert!(is_refused(enter("second-node")), "a later node of a new installation");
 
-    cluster.record_released_installation();
+    // Release 908e1de5 rewrites the node's copy without the default.
+    let (copy, database) =
+        ["pod-network.json", "meshwork.redb"].map(|name| cluster.host.directory().join("second").join(name)).into();
+    let mut network: Value = serde_json::from_slice(&fs::read(&copy).unwrap()).unwrap();
+    network.as_object_mut().unwrap().remove("restricts_namespaces").unwrap();
+    fs::write(&copy, network.to_string()).unwrap();
+    fs::write(&database, "").unwrap();
+    cluster.prepare("second", None);
+    assert!(is_refused(enter("rolled-back")), "a node that was rolled back and upgraded again");
+
+    cluster.record_released_installation(&network);
+    cluster.prepare("second", None);
+    assert!(enter("corrected").is_ok(), "a node that mistook an existing installation for a new one");
     cluster.prepare("third", None);
     assert!(enter("upgraded").unwrap().starts_with("10.40.0."), "a new node of an existing installation");
     wait_until("a warning that names the setting", || cluster.warns_of(SETTING));
@@ -138,7 +150,7 @@ fn a_namespace_can_neither_displace_nor_join_the_export_of_another() {
         let services = cluster.host.get::<Services>("/v1/services").unwrap().services;
         let is_served = |service: &SharedService| {
             let endpoints = service.endpoints.iter().map(|endpoint| endpoint.addresses.clone());
-            service.namespace == "shop" && endpoints.eq([vec![std::net::IpAddr::from(shop)]])
+            service.namespace == "shop" && endpoints.eq([vec![shop]])
         };
         services.iter().any(is_served) && services.iter().any(|service| service.namespace == "rival")
     });
@@ -199,9 +211,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// Replaces the ring's ConfigMap with one that release 908e1de5 wrote.
-    fn record_released_installation(&self) {
-        let ring =
-            config_map("meshwork-ring", &json!({ "network": r#"{"family":null,"ranges":[],"source":"the default"}"# }));
+    fn record_released_installation(&self, network: &Value) {
+        let ring = config_map("meshwork-ring", &json!({ "network": network.to_string() }));
         self.api.delete(&ring);
         self.api.apply(&ring).unwrap();
     }

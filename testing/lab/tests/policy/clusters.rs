@@ -1,5 +1,6 @@
 //! Policies select pods of another cluster by label. Labels are published only while a policy needs them.
 
+use meshwork_api::model::StatusReport;
 use meshwork_api::policy::{NodeLabels, SharedLabels};
 use meshwork_lab::{Host, Lab, Namespace, Progress, eventually};
 
@@ -69,6 +70,18 @@ fn policies_select_pods_of_another_cluster_by_labels_published_on_demand() {
     theirs.put("pods", "{kind: Pod, apiVersion: v1, metadata: {name: other, namespace: lab, labels: {app: web}}}");
     until_reached(&reaching, [0, 0, 2, 2]);
 
+    let keys = Vec::from_iter((0..100).map(|number| format!("a{number}: x"))).join(", ");
+    let greedy = db_from(&WEB_OF_B.replace("app: web", &keys)).replace("namespace: lab", "namespace: rival");
+    ours.put("greedy", &greedy);
+    eventually(DEADLINE, "a warning of too many label keys", || {
+        let warnings = here.get::<StatusReport>("/v1/status").unwrap().warnings;
+        let is_named = matches!(&warnings[..], [only] if only.starts_with("Namespace rival: "));
+        Ok(if is_named { Progress::Done(()) } else { Progress::Missing(format!("{warnings:?}")) })
+    })
+    .unwrap();
+    until_reached(&reaching, [0, 0, 2, 2]);
+
+    ours.remove("greedy");
     ours.remove("db");
     enforces(here, &[]);
     until_reached(&reaching, [2; 4]);

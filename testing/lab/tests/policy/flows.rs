@@ -40,6 +40,7 @@ fn mesh() -> Lab {
         lab = lab.flags(of_a, &["--cluster", "a", "--encryption", "off", "--cluster-secret", &format!("b={secret}")]);
         lab = lab.flags(of_b, &["--cluster", "b"]).secret(of_b, SECRET_B);
     }
+    let lab = (1..=4).fold(lab, |lab, host| lab.environment(host, "MESHD_REMOTE_DIAGNOSTICS", "mesh"));
     let lab = lab.without_daemons().unwrap();
     fs::write(secret, SECRET_B).unwrap();
     lab.hosts().iter().for_each(|host| host.start().unwrap());

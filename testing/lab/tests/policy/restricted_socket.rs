@@ -49,7 +49,8 @@ fn start_confined(host: &Host, manifests: &Manifests) -> Running {
 
 #[test]
 fn the_controller_works_through_its_socket_across_a_takeover_a_rollback_and_a_rollout() {
-    let lab = Lab::build("npcsocket").unwrap().hosts(1).up().unwrap();
+    // The daemon warns only under a service manager or in a pod.
+    let lab = Lab::build("npcsocket").unwrap().hosts(1).environment(1, "NOTIFY_SOCKET", "").up().unwrap();
     let host = lab.host(1);
     let directory = tempfile::tempdir().unwrap();
     let manifests = Manifests::new(directory.path());
@@ -64,6 +65,7 @@ fn the_controller_works_through_its_socket_across_a_takeover_a_rollback_and_a_ro
         let new = host.pod(name).unwrap();
         assert!(reaches(web.namespace(), &db) && !reaches(new.namespace(), &db), "{name}");
         wait_until_healthy(host);
+        assert_eq!(host.meshctl(&["status"]).unwrap().contains("mesh-npc uses the full"), name == "rollback", "{name}");
     };
     assert_enforced("confined");
     assert!(host.purge_policies().is_err(), "the purge sees the running controller");

@@ -14,10 +14,12 @@ const EVERYTHING: &str = "helm template meshwork deploy/chart -n kube-system --k
     --set ipamRecovery=strict,serviceProxy.enabled=true,serviceProxy.apiServer=https://[2001:db8::1] \
     --set serviceProxy.nodePortAddresses={192.0.2.0/24}";
 
-/// The manifest equals the chart's default output, and the chart is valid with every option enabled.
+/// The manifests equal the chart's default output, and the chart is valid with every option enabled.
 pub(crate) fn the_manifest_is_the_chart(cluster: &Cluster<'_>) {
-    let made = cluster.shell(&["scripts/manifest helm".to_owned()]);
-    assert!(made == fs::read_to_string(deployed("meshwork.yaml")).unwrap(), "it is out of date: run scripts/manifest");
+    for (option, file) in [("", "meshwork.yaml"), ("--admission-policy", "admission-policy.yaml")] {
+        let made = cluster.shell(&[format!("scripts/manifest {option} helm")]);
+        assert!(made == fs::read_to_string(deployed(file)).unwrap(), "{file} is out of date: run scripts/manifest");
+    }
     let json_logs = cluster.shell(&[EVERYTHING.to_owned()]);
     for binary in ["MESHD", "MESH_NPC", "MESH_CLUSTER"] {
         assert!(json_logs.contains(&format!(r#"{binary}_LOG_FORMAT, value: "json""#)), "{binary}");

@@ -34,6 +34,9 @@ fn deployed(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(file)
 }
 
+/// Run before the main manifest, so that the policy must admit the nodes' first writes too.
+const APPLY_ADMISSION_POLICY: [&str; 3] = ["apply", "-f", crate::pod_network::ADMISSION_POLICY];
+
 #[test]
 #[ignore = "needs a Kubernetes: make test-k8s"]
 fn one_manifest_installs_the_network_and_another_removes_it() {
@@ -44,6 +47,7 @@ fn one_manifest_installs_the_network_and_another_removes_it() {
     let [install, ask, _, uninstall] = readme();
     let preflight = cluster.shell(&install[..1]);
     assert!(preflight.contains("10.244.0.0/16 (kube-proxy's clusterCIDR)"), "{preflight}");
+    cluster.kubectl(&APPLY_ADMISSION_POLICY);
     let started_at = Instant::now();
     cluster.shell(&install[1..2]);
     thread::scope(|scope| {
@@ -65,6 +69,7 @@ fn one_manifest_installs_the_network_and_another_removes_it() {
     services::are_reached_from_outside(&cluster, &lab);
     let reported = cluster.shell(&ask);
     assert_eq!(reported.matches("=== h").count(), 3, "{reported}");
+    assert!(!reported.contains("admission policy"), "{reported}");
     delivery::the_manifest_is_the_chart(&cluster);
     delivery::alerts_can_be_evaluated(&cluster, lab.host(1));
     delivery::the_image_is_pushed(lab.host(1));

@@ -32,6 +32,7 @@ fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
         let chart = "helm template meshwork deploy/chart -n kube-system --kube-version 1.34";
         cluster.shell(&[format!("{chart} --set restrictedSockets=false | kubectl apply -f -")]);
     } else {
+        cluster.kubectl(&super::APPLY_ADMISSION_POLICY);
         cluster.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
     }
     cluster.wait_for_nodes();

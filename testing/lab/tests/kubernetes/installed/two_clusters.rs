@@ -33,6 +33,7 @@ fn two_clusters_are_one_mesh_and_neither_needs_the_other() {
         (Cluster::start(&lab, 2), west.join().unwrap())
     });
     kubeadm::forward_clusterset_zone(&east);
+    east.kubectl(&super::APPLY_ADMISSION_POLICY);
     east.kubectl(&["apply", "-f", deployed("meshwork.yaml").to_str().unwrap()]);
     east.wait_for_nodes();
     let started_at = Instant::now();

@@ -1,12 +1,15 @@
 //! The admission policy on a real API server, with a token that is bound to a pod as the kubelet's are.
 
-use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, thread};
 
-use meshwork_lab::{Binaries, Host, Lab};
+use meshwork_api::model::StatusReport;
+use meshwork_lab::{Binaries, Host, Lab, Running};
 use serde_json::{Value, json};
 
 use super::DEPLOY;
-use crate::pod_network::install;
+use crate::pod_network::{ADMISSION_POLICY, install};
 use crate::policy_input::kubectl;
 use crate::server::{ApiServer, WITHOUT_ACCOUNTS};
 use crate::support::wait_until;
@@ -128,13 +131,24 @@ fn a_node_writes_only_its_own_condition_and_the_keys_that_it_maintains() {
     for (object, patch) in forbidden() {
         wait_until("the roles alone to allow the patch", || cluster.admits(&token, object, &patch));
     }
-    cluster.run(&["apply", "--validate=false", "-f", &manifest]);
+    let sidecar = start_sidecar(&cluster);
+    wait_until("a warning of the missing binding", || warns(cluster.host));
+    cluster.run(&["apply", "--validate=false", "-f", ADMISSION_POLICY]);
+    wait_until("the warning to end", || !warns(cluster.host));
+    drop(sidecar);
     wait_until("the policy to apply again", || !cluster.admits(&token, SECRET, &key("other", "")));
     the_settings_are_written_once_for_a_token(&cluster, &token);
 
-    cluster.run(&["delete", "-f", &manifest]);
+    cluster.run(&["delete", "-f", &manifest, "-f", ADMISSION_POLICY]);
     assert_eq!(cluster.count(POLICY_KINDS), 0);
     cluster.helm(&["install", "meshwork", &format!("{DEPLOY}/chart")]);
+    assert_eq!(cluster.count(POLICY_KINDS), 2);
+    let role = || cluster.run(&["get", "clusterrole/meshwork", "--output=json"]);
+    assert!(role().contains("validatingadmissionpolicies"));
+    cluster.helm(&["upgrade", "meshwork", &format!("{DEPLOY}/chart"), "--set=admissionPolicy=false"]);
+    assert_eq!(cluster.count(POLICY_KINDS), 0);
+    assert!(!role().contains("validatingadmissionpolicies"), "the nodes do not look for it");
+    cluster.helm(&["rollback", "meshwork"]);
     assert_eq!(cluster.count(POLICY_KINDS), 2);
     cluster.helm(&["uninstall", "meshwork"]);
     assert_eq!(cluster.count(POLICY_KINDS), 0);
@@ -162,15 +176,35 @@ fn the_products_writes_pass(cluster: &Cluster<'_>, token: &str) {
     let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     config["users"][0]["user"]["token"] = token.into();
     fs::write(&file, config.to_string()).unwrap();
-    let line = |words: &str| {
-        let script = format!(r#"cd "$1" && exec "$0" --kubeconfig="$1/node.config" {words} --node=h1"#);
-        ["bash".into(), "-c".into(), script.into(), Binaries::find().unwrap().mesh_cluster, host.directory()]
-    };
+    let line = |words| mesh_cluster(host, words);
     host.exec(line("prepare --plugin=/dev/null --plugins=own --settings=own/node.toml --state-dir=own")).unwrap();
     host.exec(line(r#"elect --state-dir=own <<<'{"ring":"01","range":"10.208.0.0/12","seed":"02"}'"#)).unwrap();
-    let follow = line(r#"follow --socket="$1/meshd.sock" --plugins=own --networks=own"#);
-    let _sidecar = host.namespace().spawn(follow, &host.directory().join("sidecar.log")).unwrap();
+    let _sidecar = start_sidecar(cluster);
+    assert_no_warning(host);
+}
+
+fn mesh_cluster(host: &Host, words: &str) -> [PathBuf; 5] {
+    let script = format!(r#"cd "$1" && exec "$0" --kubeconfig="$1/node.config" {words} --node=h1"#);
+    ["bash".into(), "-c".into(), script.into(), Binaries::find().unwrap().mesh_cluster, host.directory()]
+}
+
+/// Returns once a sidecar has written the condition, which needs a ready daemon.
+fn start_sidecar(cluster: &Cluster<'_>) -> Running {
+    let host = cluster.host;
+    let follow = mesh_cluster(host, r#"follow --socket="$1/meshd.sock" --plugins=own --networks=own"#);
+    let sidecar = host.namespace().spawn(follow, &host.directory().join("sidecar.log")).unwrap();
     wait_until("the sidecar's condition", || cluster.run(&["get", "node/h1", "--output=json"]).contains("MeshworkIs"));
+    sidecar
+}
+
+/// Waits for two of the sidecar's reports, because the first can precede its check.
+fn assert_no_warning(host: &Host) {
+    thread::sleep(Duration::from_secs(5));
+    assert!(!warns(host));
+}
+
+fn warns(host: &Host) -> bool {
+    host.get::<StatusReport>("/v1/status").unwrap().warnings.iter().any(|line| line.contains("admission-policy.yaml"))
 }
 
 fn the_settings_are_written_once_for_a_token(cluster: &Cluster<'_>, token: &str) {
@@ -179,37 +213,48 @@ fn the_settings_are_written_once_for_a_token(cluster: &Cluster<'_>, token: &str)
     assert!(!admits(key("join-settings", "{}")), "an invitation has no settings");
     for prefix in ["", " ", "\r\n", "\u{feff}"] {
         cluster.patch_secret(&key("join", &format!("{prefix}meshwork+token+abc")));
-        assert!(admits(key("join-settings", "{}")), "{prefix:?}");
+        for name in ["join-claim", "join-settings", "cluster-secrets"] {
+            assert!(admits(key(name, "[]")), "{name} after {prefix:?}");
+        }
     }
     cluster
         .patch_secret(&json!({ "stringData": { "join-settings": "{}", "cluster-secrets": "[]", "accepted": "a5" } }));
     assert!(!admits(key("join-settings", "invalid")) && !admits(json!({ "data": { "join-settings": null } })));
     assert!(!admits(key("cluster-secrets", "[{}]")));
     assert!(admits(key("join", "")) && admits(key("accepted", "")));
+    cluster.patch_secret(&json!({ "stringData": { "join": "", "accepted": "" } }));
+    assert!(admits(key("secret", "c7")) && !admits(key("accepted", "c7")), "empty values count as absent");
 }
 
 #[test]
 fn a_cluster_without_admission_policies_can_install() {
-    let lab = Lab::build("noadmission").unwrap().hosts(1).without_daemons().unwrap();
+    let lab = Lab::build("noadmission").unwrap().hosts(1).up().unwrap();
     let host = lab.host(1);
     let group = "admissionregistration.k8s.io/v1";
     let flags = [
         format!("{WITHOUT_ACCOUNTS},ValidatingAdmissionPolicy"),
+        "--authorization-mode=RBAC".to_owned(),
         format!(
             "--runtime-config={group}/validatingadmissionpolicies=false,{group}/validatingadmissionpolicybindings=false"
         ),
     ];
     let address = host.underlay()[0].to_string();
-    let cluster = Cluster { host, api: ApiServer::start_at(host.namespace(), &host.directory(), &address, &flags, "") };
+    let tokens = "node,system:serviceaccount:kube-system:meshwork,node\n";
+    let api = ApiServer::start_at(host.namespace(), &host.directory(), &address, &flags, tokens);
+    let cluster = Cluster { host, api };
     assert!(cluster.try_run(&["get", POLICY_KINDS]).is_err());
 
-    // kubectl reports the two unknown kinds, but applies everything else.
-    let (whole, shortened) = (format!("{DEPLOY}/meshwork.yaml"), host.directory().join("shortened.yaml"));
-    let errors = cluster.try_run(&["apply", "--validate=false", "-f", &whole]).unwrap_err();
-    assert_eq!((errors.matches("no matches for kind").count(), cluster.count("daemonsets")), (2, 2), "{errors}");
-    fs::write(&shortened, host.exec(["sed", "/needs Kubernetes 1.30/,$d", &whole]).unwrap()).unwrap();
-    cluster.run(&["apply", "--validate=false", "-f", shortened.to_str().unwrap()]);
-    cluster.run(&["delete", "-f", shortened.to_str().unwrap()]);
+    let manifest = format!("{DEPLOY}/meshwork.yaml");
+    cluster.run(&["apply", "--validate=false", "-f", &manifest]);
+    assert_eq!(cluster.count("daemonsets"), 2);
+    let errors = cluster.try_run(&["apply", "--validate=false", "-f", ADMISSION_POLICY]).unwrap_err();
+    assert_eq!(errors.matches("no matches for kind").count(), 2, "{errors}");
+    cluster.api.kubeconfig_in(&host.directory(), "node");
+    cluster.api.apply(&json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "h1" } })).unwrap();
+    let sidecar = start_sidecar(&cluster);
+    assert_no_warning(host);
+    drop(sidecar);
+    cluster.run(&["delete", "-f", &manifest]);
     assert_eq!(cluster.count("daemonsets"), 0);
 
     cluster.helm(&["install", "meshwork", &format!("{DEPLOY}/chart")]);

@@ -40,10 +40,10 @@ fn containers(manifest: &str) -> Vec<(Value, Value)> {
 #[test]
 fn every_container_has_a_seccomp_profile_no_escalation_and_a_read_only_root() {
     for (manifest, count, is_privileged) in [
-        (read("meshwork.yaml"), 4, false),
+        (read("meshwork.yaml"), 5, false),
         (read("uninstall.yaml"), 4, false),
         (render(&[OPTIONAL_CONTAINERS]), 5, false),
-        (render(&["--set=privileged=true"]), 4, true),
+        (render(&["--set=privileged=true"]), 5, true),
     ] {
         let containers = containers(&manifest);
         assert_eq!(containers.len(), count);
@@ -74,13 +74,13 @@ fn readers(manifest: &str, file: &str) -> Vec<String> {
 #[test]
 fn only_containers_that_manage_the_secret_can_reach_it() {
     let (default, optional) = (read("meshwork.yaml"), render(&[OPTIONAL_CONTAINERS]));
-    for manifest in [&default, &optional] {
-        assert_eq!(readers(manifest, "/run/meshwork/meshd.sock"), ["prepare", "meshd", "cluster"]);
+    for (manifest, name, full) in [
+        (&default, "policy", &["prepare", "meshd", "cluster", "link-socket"][..]),
+        (&optional, "aws", &["prepare", "meshd", "cluster"]),
+    ] {
+        assert_eq!(readers(manifest, "/run/meshwork/meshd.sock"), full);
         assert_eq!(readers(manifest, "/var/lib/meshwork/secret"), ["prepare", "meshd"]);
-    }
-    for (manifest, name) in [(&default, "policy"), (&optional, "aws")] {
-        let socket = format!("/run/meshwork/sidecars/{name}/meshd.sock");
-        assert_eq!(readers(manifest, &socket), ["prepare", "meshd", "cluster", name]);
+        assert_eq!(readers(manifest, &format!("/run/meshwork/sidecars/{name}/meshd.sock")), [full, &[name]].concat());
     }
     let (aws, _) = containers(&optional).pop().unwrap();
     let token = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -88,4 +88,17 @@ fn only_containers_that_manage_the_secret_can_reach_it() {
 
     let for_earlier_images = render(&["--set=restrictedSockets=false"]);
     assert!(readers(&for_earlier_images, "/run/meshwork/meshd.sock").contains(&"policy".to_owned()));
+}
+
+#[test]
+fn the_daemons_confinement_settings_reach_it() {
+    let ranges = "b=10.64.0.0/12,b=fd4d:6573:6878::/48";
+    let settings = json!({ "MESHD_CLUSTER_RANGE": ranges, "MESHD_REMOTE_DIAGNOSTICS": "off" });
+    let manifest = render(&[&format!("--set-json=settings={settings}")]);
+    let objects: Vec<Value> = serde_saphyr::from_multiple(&manifest).unwrap();
+    let map = objects.iter().find(|one| one["kind"] == "ConfigMap" && one["metadata"]["name"] == "meshwork").unwrap();
+    assert_eq!(map["data"], settings);
+    let (daemon, _) = containers(&manifest).into_iter().find(|(one, _)| one["name"] == "meshd").unwrap();
+    assert_eq!(daemon["envFrom"], json!([{ "configMapRef": { "name": "meshwork" } }]));
+    assert!(items(&daemon["env"]).all(|variable| settings.get(variable["name"].as_str().unwrap()).is_none()));
 }

@@ -2,6 +2,7 @@
 //! The third host is outside the cluster and runs the API server.
 
 mod combinations;
+mod full_affinity;
 mod lifecycle;
 mod peers;
 mod traffic;

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
+use meshwork_api::client::Client;
 use meshwork_api::dns::DnsRecords;
-use meshwork_api::model::{ClusterState, Clusters, Ipam, PathKind, Status};
+use meshwork_api::model::{ClusterState, Clusters, Ipam, PathKind, Status, StatusReport};
 use meshwork_api::service::Services;
+use meshwork_api::sidecar::Sidecar;
 use meshwork_lab::sequenced::flow_while;
 use meshwork_lab::{Binaries, Builder, Host, Lab, Pod, Progress, eventually, figure, switching};
 use tempfile::TempDir;
@@ -122,6 +124,69 @@ fn a_connectivity_test_only_pings_nodes_with_a_released_daemon_or_controller() {
     let mut line = lab.host(2).meshctl_line(&["connectivity", "test"]);
     line.push("--sample=1".into());
     assert!(lab.host(2).exec(line).unwrap_err().to_string().contains("this node's meshd is too old"));
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn a_confined_controller_enforces_policy_before_its_daemon_is_upgraded() {
+    const DENY_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: all, namespace: lab}, \
+        spec: {podSelector: {}, policyTypes: [Ingress]}}";
+    let (installations, builder) = Installations::lab("oldsocket", 1);
+    let lab = builder.flags(1, &["--policy-wait", "closed"]).up().unwrap();
+    let (host, binaries, policies) = (lab.host(1), Binaries::find().unwrap(), TempDir::new().unwrap());
+    let socket = Sidecar::Policy.socket(&host.socket());
+    let link =
+        || host.exec([binaries.mesh_cluster.clone(), "link-socket".into(), "--socket".into(), host.socket()]).unwrap();
+    let export = || Client::new(&socket).raw_request("POST", "/v1/secret/export", b"{}").map(|(status, _)| status).ok();
+    assert_eq!(export(), None);
+    link();
+    let manifest = policies.path().join("all.yaml");
+    fs::write(&manifest, DENY_ALL).unwrap();
+    let line =
+        [binaries.mesh_npc.clone(), "--socket".into(), socket.clone(), "--policies".into(), policies.path().into()];
+    let _controller = host.namespace().spawn(line, &host.directory().join("mesh-npc.log")).unwrap();
+    // A pod attaches only once the controller has reported its rules.
+    let [db, web] = ["db", "web"].map(|name| host.pod(name).unwrap());
+    let replies = || Ok(web.ping(db.ipv4().unwrap())?.received);
+    assert_eq!(replies().unwrap(), 0);
+    fs::remove_file(&manifest).unwrap();
+    wait_until("the policy to be lifted", replies, |count| *count == 1);
+    fs::write(&manifest, DENY_ALL).unwrap();
+    wait_until("the policy to apply again", replies, |count| *count == 0);
+
+    installations.upgrade(1);
+    host.take_over().unwrap();
+    wait_until("the restricted socket", || Ok(export()), |status| *status == Some(403));
+    assert_eq!(host.pod("new").unwrap().ping(db.ipv4().unwrap()).unwrap().received, 0);
+    fs::remove_file(&socket).unwrap();
+    link();
+    assert_eq!(export(), None, "a controller that deletes its socket does not get the full one");
+}
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn the_default_of_remote_diagnostics_follows_the_first_installation_through_a_rollback() {
+    let (installations, builder) = Installations::lab("olddiag", 2);
+    installations.upgrade(2);
+    let lab = builder.environment(2, "MESHD_CLUSTER", "edge").up().unwrap();
+    let [upgraded, new] = [1, 2].map(|host| lab.host(host));
+    for daemon in [Binaries::find().unwrap().meshd, released("meshd"), Binaries::find().unwrap().meshd] {
+        for host in [1, 2] {
+            installations.install(host, daemon.clone());
+            lab.host(host).restart().unwrap();
+        }
+        lab.wait_until_ready(DEADLINE).unwrap();
+    }
+    wait_until("the flows of the upgraded node", || new.meshctl(&["flows", "--node", "h1"]), |_| true);
+    let refusal = || Ok(upgraded.meshctl(&["flows", "--node", "h2"]).map_err(|error| error.to_string()));
+    wait_until("a refusal", refusal, |read| {
+        read.as_ref().is_err_and(|text| text.contains("--remote-diagnostics=cluster"))
+    });
+    let warns = |host: &Host| {
+        let warnings = host.get::<StatusReport>("/v1/status").unwrap().warnings;
+        warnings.iter().any(|warning| warning.contains("--remote-diagnostics"))
+    };
+    assert_eq!([upgraded, new].map(warns), [true, false]);
 }
 
 #[test]

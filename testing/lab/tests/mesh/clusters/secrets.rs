@@ -114,6 +114,41 @@ fn a_confined_cluster_gets_no_addresses_of_another_range() {
 }
 
 #[test]
+fn a_cluster_is_confined_to_its_first_range_without_a_setting() {
+    let file = "/run/meshlab/firstrange/of-b";
+    let outside = |lab: Builder, host| {
+        lab.environment(host, "MESHD_CLUSTER_SECRET", &format!("b={file}")).environment(
+            host,
+            "MESHD_OTHER_RANGE",
+            RANGE_B,
+        )
+    };
+    let inside = |lab: Builder, host| lab.secret(host, SECRET_B).environment(host, "MESHD_CLUSTER", "b");
+    let lab = [1, 4].into_iter().fold(Lab::build("firstrange").unwrap().hosts(4), outside);
+    let lab = [2, 3].into_iter().fold(lab, inside).without_daemons().unwrap();
+    fs::write(file, SECRET_B).unwrap();
+    let [owner, first, intruder, newcomer] = [1, 2, 3, 4].map(|host| lab.host(host));
+    let warns = || owner.meshctl(&["status"]).is_ok_and(|status| status.contains("--cluster-range b=CIDR"));
+    owner.start().unwrap();
+    wait_until("the warning", warns);
+    first.start_with(&["--ipam-range", RANGE_B, "--other-range", RANGE_A, "--ipam-init", "seed"]).unwrap();
+    [owner, first].into_iter().for_each(healthy);
+    wait_until("the end of the warning", || !warns());
+    reach(&owner.pod("a").unwrap(), &first.pod("b").unwrap());
+
+    // Neither the restarted node nor the new one sees the cluster in its own range again.
+    first.stop().unwrap();
+    owner.stop().unwrap();
+    owner.start().unwrap();
+    intruder.start().unwrap();
+    newcomer.start().unwrap();
+    for host in [owner, newcomer] {
+        wait_for_reason(host, &["h3", "10.32.0.0/12 is not among those of cluster b"]);
+    }
+    assert!(intruder.get::<Status>("/v1/status").unwrap().overlay.is_empty());
+}
+
+#[test]
 fn revoking_a_cluster_does_not_affect_other_clusters() {
     let lab = mesh("cutoff");
     let [of_a, of_b, of_c] = [1, 3, 5].map(|host| lab.host(host).pod("pod").unwrap());

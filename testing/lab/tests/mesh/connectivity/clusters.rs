@@ -23,6 +23,7 @@ fn mesh(name: &str) -> Lab {
     let own_secret = |lab: Builder, (host, cluster, secret): &(u16, &str, String)| {
         lab.secret(*host, secret).environment(*host, "MESHD_CLUSTER", cluster)
     };
+    let lab = (1..=4).fold(lab, |lab, host| lab.environment(host, "MESHD_REMOTE_DIAGNOSTICS", "mesh"));
     let lab = secrets.iter().fold(lab, own_secret).without_daemons().unwrap();
     secrets.iter().for_each(|(_, cluster, secret)| fs::write(file(cluster), secret).unwrap());
     lab.hosts().iter().for_each(|host| host.start().unwrap());

@@ -139,6 +139,7 @@ fn mesh(name: &str, directory: &Path) -> (Lab, Vec<Running>) {
     let capabilities = "--inh-caps -all --bounding-set -all,+net_admin,+net_raw,+net_broadcast,+net_bind_service";
     write_script(&meshd, &format!("exec setpriv {capabilities} {} \"$@\"", Binaries::find().unwrap().meshd.display()));
     let lab = (1..=3).fold(Lab::build(name).unwrap().hosts(3), |lab, host| lab.daemon(host, &meshd));
+    let lab = (1..=3).fold(lab, |lab, host| lab.environment(host, "MESHD_REMOTE_DIAGNOSTICS", "mesh"));
     let lab = lab.environment(3, "MESHD_CLUSTER", "other").up().unwrap();
     fs::create_dir(&policies).unwrap();
     let start = |host: &Host| host.start_policy_controller(&["--policies", policies.to_str().unwrap()]).unwrap();

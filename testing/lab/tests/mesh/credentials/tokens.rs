@@ -51,7 +51,6 @@ grep -F 'ipam-pool = ["db=10.49.0.0/24"]' $CONFIG
 grep -F 'dns-domain = "corp.test"' $CONFIG
 grep -F 'cluster = "east"' $CONFIG
 grep -F "cluster-secret = [\"b=$STATE/cluster-secret-0\"]" $CONFIG
-grep -F 'cluster-range = ["b=10.64.0.0/12"]' $CONFIG
 reset
 refused 'no uses left' "$TOKEN"
 refused 'incomplete or altered' "${TOKEN%?}"
@@ -94,7 +93,6 @@ fn a_token_carries_the_settings_and_is_limited_by_time_uses_and_revocation() {
         ("MESHD_IPAM_POOL", "db=10.49.0.0/24"),
         ("MESHD_DNS_DOMAIN", "corp.test"),
         ("MESHD_CLUSTER_SECRET", &format!("b={file}")),
-        ("MESHD_CLUSTER_RANGE", "b=10.64.0.0/12"),
     ];
     let lab = settings.iter().fold(Lab::build("tokens").unwrap().hosts(3), |lab, (name, value)| {
         lab.environment(1, name, value).environment(2, name, value)

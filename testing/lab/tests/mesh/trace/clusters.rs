@@ -20,8 +20,8 @@ fn a_cluster_secret_gives_only_the_source_side() {
     let lab = lab.without_daemons().unwrap();
     fs::write(file, &secret).unwrap();
     let (trusted, limited) = (lab.host(1), lab.host(2));
-    trusted.start_with(&["--cluster", "a"]).unwrap();
-    limited.start_with(&["--cluster", "b", "--ipam-init", "seed"]).unwrap();
+    trusted.start_with(&["--cluster", "a", "--remote-diagnostics", "mesh"]).unwrap();
+    limited.start_with(&["--cluster", "b", "--ipam-init", "seed", "--remote-diagnostics", "mesh"]).unwrap();
     lab.hosts().iter().for_each(|host| drop(crate::support::wait_until_healthy(host)));
     let [db, web] = [trusted.pod("db").unwrap(), limited.pod("web").unwrap()];
     let _listeners = [db.namespace(), web.namespace()].map(listen);

@@ -1,5 +1,6 @@
 //! `meshctl trace` names the cause and node of injected faults, and finds nothing before and after each of them.
 
+mod access;
 mod clusters;
 mod nodes;
 mod outside;
