@@ -95,7 +95,7 @@ site:
 test-doc:
 	cargo test --locked --workspace --doc --quiet
 
-# Checks that the tests named in testing/lab/faults.toml and .config/nextest.toml exist.
+# Checks that the tests named in testing/lab/faults.toml, .config/nextest.toml and the threat model exist.
 test-names:
 	@scripts/setup check
 	scripts/faults check
