@@ -398,6 +398,6 @@ fn a_cluster_that_declares_another_range_is_refused_if_it_has_a_bound_one() {
         assert_eq!(world.ipam.quarantined().count(), usize::from(!is_bound));
         let names_setting = |texts: Vec<String>| texts.iter().any(|text| text.contains("--cluster-range b="));
         assert_eq!(names_setting(faults::all(world.net.now, &world.net.mesh, &[])), is_bound);
-        assert_eq!(names_setting(faults::warnings(&world.net.mesh)), !is_bound);
+        assert_eq!(names_setting(world.net.mesh.binding_warnings()), !is_bound);
     }
 }

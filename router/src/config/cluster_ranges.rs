@@ -43,6 +43,11 @@ impl ClusterRanges {
         }
     }
 
+    /// The names in the setting, with repetitions.
+    pub(crate) fn clusters(&self) -> impl Iterator<Item = &str> {
+        self.cluster_range.iter().map(|binding| binding.cluster.as_str())
+    }
+
     /// A cluster's IPv4 ranges.
     pub(crate) fn ipv4_of(&self, cluster: &str) -> Vec<Ipv4Net> {
         self.of(cluster).filter_map(|range| if let IpNet::V4(range) = range { Some(range) } else { None }).collect()
@@ -54,7 +59,8 @@ impl ClusterRanges {
         bound.peek().is_none() || bound.any(|bound| bound.contains(&range))
     }
 
-    fn of(&self, cluster: &str) -> impl Iterator<Item = IpNet> {
+    /// A cluster's ranges of both families.
+    pub(crate) fn of(&self, cluster: &str) -> impl Iterator<Item = IpNet> {
         self.cluster_range.iter().filter(move |binding| binding.cluster == cluster).map(|binding| binding.range)
     }
 }

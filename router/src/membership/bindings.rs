@@ -50,10 +50,16 @@ impl Bindings {
     }
 
     /// Whether a cluster is kept out of the `others`' ranges, or this node's operator has chosen its own.
-    pub(super) fn is_settled(&self, cluster: &str, mut others: impl Iterator<Item = Ipv4Net>) -> bool {
+    fn is_settled(&self, cluster: &str, mut others: impl Iterator<Item = Ipv4Net>) -> bool {
         let bound = self.of(cluster);
         let overlaps = |other: Ipv4Net| bound.iter().any(|range| range.contains(&other) || other.contains(range));
         !self.configured.ipv4_of(cluster).is_empty() || !bound.is_empty() && !others.any(overlaps)
+    }
+
+    /// The ranges of both families, for messages.
+    pub(super) fn describe(&self, cluster: &str) -> String {
+        let ipv6 = self.configured.of(cluster).filter(|range| range.addr().is_ipv6());
+        list(self.of(cluster).into_iter().map(IpNet::V4).chain(ipv6))
     }
 
     fn of(&self, cluster: &str) -> Vec<Ipv4Net> {
@@ -109,6 +115,50 @@ impl Mesh {
         self.reload_records()
     }
 
+    /// Names the clusters that can use others' addresses although no setting says so, and settings without effect.
+    pub(crate) fn binding_warnings(&self) -> Vec<String> {
+        let (trust, config) = (self.trust(), self.config());
+        let active = || self.records().iter().filter(|(peer, _)| self.is_active(**peer));
+        let unconfined = |cluster: &str| {
+            let others = active().filter(|(_, record)| record.cluster != cluster).map(|(_, record)| record.ranges.v4);
+            let is_settled = trust.bindings.is_settled(cluster, others.chain([config.range4]));
+            let sharing = active().find(|(_, record)| record.cluster == cluster && record.ranges.v4 == config.range4);
+            let cause = match sharing {
+                Some((peer, _)) => format!("while its node {} is a member with this node's range", self.label(*peer)),
+                None => "until it joins with an IPv4 pod range of its own".to_owned(),
+            };
+            (cluster != config.cluster && !trust.is_revoked(cluster) && !is_settled).then(|| {
+                format!(
+                    "cluster {cluster} has its own secret but can claim other clusters' addresses {cause}; to bind it to a \
+                     range now, even a shared one, set --cluster-range {cluster}=CIDR"
+                )
+            })
+        };
+        // One setting may serve all clusters, so it can name this node's own.
+        let is_unknown = |cluster: &&str| *cluster != config.cluster && !trust.has_secret_for(cluster);
+        let unknown = trust.bindings.configured.clusters().filter(is_unknown).map(|cluster| {
+            format!(
+                "--cluster-range has no effect for cluster {cluster}, which has no --cluster-secret; correct the name"
+            )
+        });
+        BTreeSet::from_iter(trust.secrets().clusters().filter_map(unconfined).chain(unknown)).into_iter().collect()
+    }
+
+    /// Explains why a peer refuses this node, if that peer has bound this cluster to other ranges.
+    pub(super) fn range_refusal(&self) -> Option<String> {
+        let Config { cluster, range4, .. } = self.config();
+        self.reachable().find_map(|(peer, _)| {
+            let bound = self.gossip().get::<BoundRanges>(peer, cluster)?;
+            (self.is_in_other_cluster(peer) && !bound.is_empty() && !bound.iter().any(|range| range.contains(range4))).then(|| {
+                format!(
+                    "{} refuses this node: its range {range4} is not among those of cluster {cluster} ({}); correct --ipam-range",
+                    self.label(peer),
+                    list(bound.into_iter().map(IpNet::V4))
+                )
+            })
+        })
+    }
+
     fn without_own_binding(&self) -> impl Iterator<Item = &str> {
         self.trust().secrets().clusters().filter(|cluster| self.trust().bindings.own(cluster).is_empty())
     }
@@ -136,18 +186,22 @@ impl Mesh {
     }
 }
 
+fn list(ranges: impl Iterator<Item = IpNet>) -> String {
+    Vec::from_iter(ranges.take(MAX_CLUSTER_RANGES).map(|range| range.to_string())).join(", ")
+}
+
 fn is_other(config: &Config, range: Ipv4Net) -> bool {
     config.other_ranges.iter().any(|other| other.contains(&IpNet::V4(range)))
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
     use meshwork_credentials::keychain::Enrollment;
     use meshwork_identity::Secret;
     use meshwork_wire::record::Peers;
 
     use super::*;
-    use crate::membership::faults::warnings;
     use crate::testing::{Fixture, node, secrets};
 
     const RANGE_B: &str = "10.64.0.0/12";
@@ -170,13 +224,16 @@ mod tests {
     #[test]
     fn a_cluster_stays_in_the_range_in_which_it_was_first_seen() {
         let mut net = outside_b(BTreeMap::new());
-        assert_eq!((net.mesh.observe_ranges(), warnings(&net.mesh).len()), (None, 1));
+        assert_eq!((net.mesh.observe_ranges(), net.mesh.binding_warnings().len()), (None, 1));
         let first = join_b(&mut net, 2, RANGE_B);
         let stored = net.mesh.observe_ranges().unwrap();
-        assert!(net.mesh.is_active(first) && warnings(&net.mesh).is_empty());
+        assert!(net.mesh.is_active(first) && net.mesh.binding_warnings().is_empty());
 
         let other = net.join(4, &["--cluster", "c", "--ipam-range", "10.65.0.0/16"]);
-        assert!(net.mesh.is_active(other) && warnings(&net.mesh).len() == 1, "its range contains another cluster's");
+        assert!(
+            net.mesh.is_active(other) && net.mesh.binding_warnings().len() == 1,
+            "its range contains another cluster's"
+        );
 
         let mut record = net.mesh.record(first).unwrap().clone();
         record.ranges.v4 = net.mesh.config().range4;
@@ -188,6 +245,20 @@ mod tests {
             let peer = join_b(&mut restarted, 3, "10.32.0.0/12");
             assert_eq!((restarted.mesh.trust().refuses(peer), restarted.mesh.observe_ranges()), (is_refused, None));
         }
+    }
+
+    #[test]
+    fn warnings_name_a_node_in_the_shared_range_and_a_misspelt_cluster() {
+        let mut net = outside_b(BTreeMap::new());
+        join_b(&mut net, 2, "10.32.0.0/12");
+        let mut warnings = |flag: &str| {
+            let ranges = crate::config::Settings::parse_from(["meshd", "--cluster-range", flag]).host.cluster_ranges;
+            net.mesh.confine_clusters(ranges, BTreeMap::new());
+            net.mesh.binding_warnings().join("\n")
+        };
+        let misspelt = warnings("B=10.32.0.0/12");
+        assert!(misspelt.contains("(h2)") && misspelt.contains("no effect for cluster B"), "{misspelt}");
+        assert_eq!(warnings("b=10.32.0.0/12,a=10.32.0.0/12"), "");
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Status reasons that concern peers: overlapping ranges, mismatched secrets and versions, and isolation. Both sides of a
 //! conflict find it in each other's records, so both report it.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -22,7 +21,7 @@ const MAX_CONFLICTS: usize = 4;
 
 /// All reasons. `host` holds this node's underlay addresses.
 pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
-    let mut faults = Vec::from_iter(pods_in_service_range(mesh));
+    let mut faults = Vec::from_iter(mesh.range_refusal().into_iter().chain(pods_in_service_range(mesh)));
     let conflicts = mesh.reachable().filter_map(|(peer, record)| range_conflict(mesh, host, peer, record));
     faults.extend(conflicts.take(MAX_CONFLICTS));
     faults.extend(target_in_pod_range(mesh));
@@ -43,25 +42,6 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<String> {
     faults.extend(missing_secret(mesh));
     faults.extend(isolation(now, mesh));
     faults
-}
-
-/// Names the clusters that have a secret of their own, but can use others' addresses although no setting says so.
-pub(crate) fn warnings(mesh: &Mesh) -> Vec<String> {
-    let trust = mesh.trust();
-    let is_unconfined = |cluster: &&str| {
-        let others =
-            mesh.records().iter().filter(|(peer, record)| record.cluster != *cluster && mesh.is_active(**peer));
-        let ranges = others.map(|(_, record)| record.ranges.v4).chain([mesh.config().range4]);
-        let is_settled = trust.bindings.is_settled(cluster, ranges);
-        *cluster != mesh.config().cluster && !trust.is_revoked(cluster) && !is_settled
-    };
-    let warning = |cluster| {
-        format!(
-            "cluster {cluster} has its own secret but can claim other clusters' addresses until it joins with an IPv4 \
-             pod range of its own; to fix its range now, even a shared one, set --cluster-range {cluster}=CIDR"
-        )
-    };
-    trust.secrets().clusters().filter(is_unconfined).collect::<BTreeSet<_>>().into_iter().map(warning).collect()
 }
 
 /// Any member can claim this, so it is shown only while the node is isolated.

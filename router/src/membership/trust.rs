@@ -62,8 +62,8 @@ pub(crate) struct Refusal {
     pub(super) nickname: String,
     pub(super) cluster: String,
     standing: Membership,
-    /// A range that it declares and that its cluster may not use.
-    forbidden_range: Option<IpNet>,
+    /// A range that it declares and that its cluster may not use, and those that it may.
+    forbidden_range: Option<(IpNet, String)>,
 }
 
 impl Refusal {
@@ -84,10 +84,10 @@ impl Refusal {
 
     pub(crate) fn reason(&self) -> String {
         let claimed = &self.cluster;
-        match (&self.standing, self.forbidden_range) {
-            (_, Some(range)) => format!(
-                "its range {range} is not among those of cluster {claimed}; correct its --ipam-range, or, if the cluster \
-                 is meant to use it, list all its ranges with --cluster-range {claimed}=CIDR on every node outside it"
+        match (&self.standing, &self.forbidden_range) {
+            (_, Some((range, bound))) => format!(
+                "its range {range} is not among those of cluster {claimed} ({bound}); correct its --ipam-range, or, if the \
+                 cluster is meant to use it, list all its ranges with --cluster-range {claimed}=CIDR on every node outside it"
             ),
             (Membership::OfAnother(actual), _) => format!(
                 "it has the secret of cluster {actual} but claims to be in cluster {claimed}; start it with --cluster \
@@ -316,6 +316,7 @@ impl Trust {
         let mut ranges = record.ranges.of_each_family().into_iter();
         let cluster = self.confined_to(peer).unwrap_or_default();
         let forbidden_range = ranges.find(|range| is_restricted && !self.bindings.permits(cluster, *range));
+        let forbidden_range = forbidden_range.map(|range| (range, self.bindings.describe(cluster)));
         match standing {
             Membership::Member(keys) if forbidden_range.is_none() => {
                 if is_restricted {

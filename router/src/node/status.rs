@@ -81,7 +81,7 @@ impl Node {
         let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
         let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
-            .chain(membership::faults::warnings(&self.mesh))
+            .chain(self.mesh.binding_warnings())
             .chain(self.rpc.warning(&self.mesh))
             .chain(self.subnets.warnings(&self.mesh))
             .chain(Overflow::warnings(&self.overflows()))

@@ -145,6 +145,7 @@ fn a_cluster_is_confined_to_its_first_range_without_a_setting() {
     for host in [owner, newcomer] {
         wait_for_reason(host, &["h3", "10.32.0.0/12 is not among those of cluster b"]);
     }
+    wait_for_reason(intruder, &["h1", "refuses this node", "(10.64.0.0/12); correct --ipam-range"]);
     assert!(intruder.get::<Status>("/v1/status").unwrap().overlay.is_empty());
 }
 
