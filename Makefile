@@ -132,7 +132,7 @@ test-upgrade: test-build
 		$(NEXTEST) --run-ignored only --no-capture compatibility::upgrade::
 	scripts/released api
 
-# Installs the package in an emulated Debian 12 host; see docs/install/hosts.md. Not part of CI.
+# Installs the package in an emulated Debian 12 host; see docs/development/testing.md. Not part of CI.
 VM_PROFILE ?= release
 VM_KERNEL ?= 6.1
 VM_NFT ?= 1.0.6
