@@ -56,6 +56,11 @@ impl Donor {
 
     /// The peers that accept unsolicited blocks, with the number of addresses that each owns.
     pub(crate) fn recipients(&self, view: &View<'_>) -> BTreeMap<PeerId, u64> {
+        self.recipients_below(view, MAX_ACCEPTED_BLOCKS)
+    }
+
+    /// Those among them that have fewer than `limit` blocks.
+    pub(super) fn recipients_below(&self, view: &View<'_>, limit: usize) -> BTreeMap<PeerId, u64> {
         let accepts = |peer: &PeerId| view.peers.is_staying(*peer) && !self.backoff.is_paused(*peer, view.now);
         let mut peers: BTreeMap<PeerId, (usize, u64)> =
             view.reachable_in_range().filter(accepts).map(|peer| (peer, (0, 0))).collect();
@@ -64,7 +69,7 @@ impl Donor {
                 .entry(order.peer)
                 .and_modify(|(blocks, owned)| (*blocks, *owned) = (*blocks + 1, *owned + size(prefix)));
         }
-        let with_room = peers.into_iter().filter(|(_, (blocks, _))| *blocks < MAX_ACCEPTED_BLOCKS);
+        let with_room = peers.into_iter().filter(|(_, (blocks, _))| *blocks < limit);
         with_room.map(|(peer, (_, owned))| (peer, owned)).collect()
     }
 

@@ -9,14 +9,15 @@ use meshwork_wire::PeerId;
 
 use crate::ring::prefix::{buddy, size};
 use crate::transfer::donor::Donor;
+use crate::transfer::request::LOW_WATER;
 use crate::transfer::split::{FreeBlock, whole_free_blocks};
 use crate::view::View;
 
 /// A node with more blocks sheds some. Splitting for claims alone stays below this.
 const MAX_KEPT_BLOCKS: usize = 176;
 
-/// A block that will not merge goes only to a peer with fewer blocks than this, so that it is not shed again.
-const MAX_RECIPIENT_BLOCKS: usize = 160;
+/// A share of free space, or a block that will not merge, goes only to a peer with fewer blocks, so that it is not shed again.
+pub(super) const MAX_RECIPIENT_BLOCKS: usize = 160;
 
 pub(super) fn has_excess_blocks(view: &View<'_>) -> bool {
     view.snapshot.record().is_some_and(|record| record.block_count() > MAX_KEPT_BLOCKS)
@@ -32,6 +33,8 @@ pub(super) fn next_excess_block(view: &View<'_>, donor: &Donor) -> Option<(PeerI
     for (_, order) in ring.iter() {
         counts.entry(order.peer).and_modify(|count| *count += 1);
     }
+    // A node that fell below the low-water mark would request the space back.
+    blocks.retain(|block| view.space.has_unreserved4(size(block.prefix) + LOW_WATER));
     blocks.sort_by_key(|block| size(block.prefix));
     let suits = |peer: PeerId, block: &FreeBlock| {
         view.peers.accepts_small_blocks(peer) || !view.needs_upgraded_owner(block.prefix)

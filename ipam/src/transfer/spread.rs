@@ -14,7 +14,7 @@ use crate::recovery::FIRST_INCARNATION;
 use crate::ring::prefix::size;
 use crate::snapshot::BlockState;
 use crate::transfer::donor::{Donor, donate, may_donate};
-use crate::transfer::shed::{has_excess_blocks, next_excess_block};
+use crate::transfer::shed::{MAX_RECIPIENT_BLOCKS, has_excess_blocks, next_excess_block};
 use crate::transfer::split::surplus_block;
 use crate::view::View;
 
@@ -85,7 +85,7 @@ impl Spread {
 /// The next recipient, and the most addresses that it should get.
 fn next_share(view: &View<'_>, donor: &Donor, older: &BTreeSet<PeerId>) -> Option<(PeerId, u64)> {
     let is_permanent = |peer: &PeerId| !view.peers.is_ephemeral(*peer);
-    let mut peers: BTreeMap<PeerId, u64> = donor.recipients(view);
+    let mut peers: BTreeMap<PeerId, u64> = donor.recipients_below(view, MAX_RECIPIENT_BLOCKS);
     // A peer's first block shows that transfers reach it.
     peers.retain(|peer, owned| *owned > 0 && is_permanent(peer));
     let (free, count) = (view.space.free4().free(), peers.len());

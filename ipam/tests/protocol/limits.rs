@@ -94,14 +94,15 @@ fn returned_blocks_beyond_the_accept_limit_stay_transferable() {
     assert!(mesh.lease(0, "pod").is_ok());
     mesh.advance(SECOND);
     let status = mesh.nodes[0].ipam.status();
-    assert_eq!(status.owned, 258 * 8);
+    // It has begun to pass free blocks on.
+    assert_eq!(status.owned, 257 * 8);
     assert!(status.state == StatusState::Ready && status.reason.contains("accepts no more"), "{}", status.reason);
     // More than the other two have.
     for pod in 0..mesh.nodes[1].ipam.status().owned + mesh.nodes[2].ipam.status().owned {
         let leased = mesh.lease(1, &pod.to_string());
         assert!(leased.is_ok(), "pod {pod}: {leased:?}");
     }
-    assert!(mesh.nodes[0].ipam.status().owned < 258 * 8);
+    assert!(mesh.nodes[0].ipam.status().owned < 257 * 8);
 }
 
 #[test]
@@ -136,6 +137,8 @@ fn ask_for_more(mesh: &mut LosslessMesh, request: u64) {
 #[test]
 fn a_declined_transfer_returns_to_its_donor_permanently() {
     let mut mesh = with_blocks(256, 0);
+    // The node would pass free blocks on, and so make room.
+    mesh.nodes[0].ipam.withhold(parts(0..256).map(|prefix| prefix.addr()).collect());
     mesh.advance(SECOND);
     let (before, owned) = (mesh.owned(1), mesh.owned(0));
     ask_for_more(&mut mesh, 1);
@@ -152,9 +155,25 @@ fn a_declined_transfer_returns_to_its_donor_permanently() {
     assert_eq!((mesh.owned(1), mesh.owned(0)), (before, owned - 8), "a replayed offer is refused");
 
     ask_for_more(&mut mesh, 2);
-    (0..3).for_each(|_| mesh.advance(SECOND));
+    // The node soon returns a block that it does not need.
+    mesh.advance(Duration::from_millis(1));
     assert_eq!(mesh.owned(0) + mesh.owned(1), before + owned - 8);
     assert!(mesh.owned(1) < before, "a new offer is accepted");
+}
+
+#[test]
+fn a_node_with_many_used_blocks_keeps_the_space_that_it_needs() {
+    let mut mesh = with_blocks(200, 0);
+    mesh.nodes[0].ipam.withhold(
+        parts(0..200).flat_map(|prefix| (0..8).map(move |offset| (prefix.addr().to_bits() + offset).into())).collect(),
+    );
+    // The node has no free address, so it requests a block before any pod needs one.
+    let [settled, later] = [(); 2].map(|()| {
+        (0..60).for_each(|_| mesh.advance(SECOND));
+        mesh.transfers
+    });
+    assert_eq!(settled, later, "blocks keep moving");
+    assert!(mesh.owned(0) > 200 * 8, "it has no free address");
 }
 
 #[test]

@@ -71,6 +71,9 @@ fn fragment(world: &mut World, node: usize) {
     }
     (own.deed.write, own.recorded) = (own.deed.write + 1, false);
     world.start(node);
+    // The node would pass free blocks on, and so make room.
+    let used = largest.subnets(largest.prefix_len() + 8).unwrap().map(|prefix| prefix.addr());
+    world.nodes[node].ipam.as_mut().unwrap().withhold(used.collect());
 }
 
 #[test]
@@ -78,10 +81,11 @@ fn a_full_remover_passes_blocks_to_another_node() {
     let mut world = World::new(4, "10.9.0.0/16", &[Init::Seed, Init::Join, Init::Join], None);
     world.run_for(10);
     let owned = |world: &World, node: usize| world.ipam(node).status().owned;
-    let (reclaimed, before) = (owned(&world, 1), owned(&world, 2));
+    let reclaimed = owned(&world, 1);
     world.destroy(1);
     fragment(&mut world, 0);
     world.run_for(35);
+    let before = owned(&world, 2);
     remove(&mut world, 0, 1, false);
     assert_eq!(owned(&world, 2), before + reclaimed);
 }
