@@ -89,9 +89,9 @@ fn address(place: &Namespace, name: &str, kind: &str) -> IpAddr {
 }
 
 /// The exit code of `curl`, with the server's name and the client address that it saw.
-fn fetch(place: &Namespace, to: IpAddr, port: u16) -> (Option<i32>, Option<(String, IpAddr)>) {
+fn fetch(place: &Namespace, to: IpAddr, port: u16, connect_timeout_s: &str) -> (Option<i32>, Option<(String, IpAddr)>) {
     let url = format!("http://{}/", SocketAddr::new(to, port));
-    let output = place.output(["curl", "-s", "--max-time", "5", &url]).unwrap();
+    let output = place.output(["curl", "-s", "--max-time", "5", "--connect-timeout", connect_timeout_s, &url]).unwrap();
     let reported = String::from_utf8(output.stdout).unwrap();
     let answer = reported.split_once(' ').map(|(name, seen)| (name.to_owned(), seen.parse().unwrap()));
     (output.status.code(), answer)
@@ -99,18 +99,24 @@ fn fetch(place: &Namespace, to: IpAddr, port: u16) -> (Option<i32>, Option<(Stri
 
 /// Like `fetch`, but the request must succeed or be refused (`None`).
 fn request(place: &Namespace, to: IpAddr, port: u16) -> Option<(String, IpAddr)> {
-    let (code, answer) = fetch(place, to, port);
+    let (code, answer) = fetch(place, to, port, "5");
     assert!(matches!(code, Some(0 | 7)), "answered or refused, and never left waiting: {code:?} from {}", place.name());
     answer
 }
 
-/// Waits until exactly these servers reply to a series of requests.
+/// Waits until exactly these servers reply to a whole series of requests. One that goes to a removed endpoint is given up
+/// early, or its timeout would be measured instead of the removal.
 fn wait_for_backends(place: &Namespace, to: IpAddr, names: &[&str]) -> Duration {
     let started_at = Instant::now();
     let wanted: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
     eventually(DEADLINE * 2, &format!("{wanted:?} to answer {}", place.name()), || {
-        let answered: BTreeSet<String> = (0..6).filter_map(|_| fetch(place, to, 80).1).map(|(name, _)| name).collect();
-        Ok(if answered == wanted { Progress::Done(()) } else { Progress::Missing(format!("{answered:?}")) })
+        let answered = Vec::from_iter((0..6).filter_map(|_| fetch(place, to, 80, "0.5").1).map(|(name, _)| name));
+        let is_whole = answered.len() == 6 || names.is_empty();
+        Ok(if is_whole && BTreeSet::from_iter(answered.clone()) == wanted {
+            Progress::Done(())
+        } else {
+            Progress::Missing(format!("{answered:?}"))
+        })
     })
     .unwrap();
     started_at.elapsed()
@@ -191,7 +197,7 @@ fn a_service_is_reachable_from_all_clusters_and_prefers_local_endpoints() {
     one.stop().unwrap();
     one.exec(["nft", &released_table()]).unwrap();
     let table = || one.exec(["nft", "list table inet meshwork-services"]).unwrap();
-    assert!(table().contains("to6_16") && fetch(pod, v4, 80).1.is_none());
+    assert!(table().contains("to6_16") && fetch(pod, v4, 80, "5").1.is_none());
     one.start().unwrap();
     wait_for_backends(pod, v4, &["there"]);
     assert!(!table().contains("to6_16"), "the released maps are removed");

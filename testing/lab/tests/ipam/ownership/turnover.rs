@@ -188,7 +188,8 @@ fn a_rebooted_host_removes_the_ephemeral_workers_that_died_with_it() {
     (1..=3).for_each(|number| lab.reboot(number).unwrap());
     host.start().unwrap();
     wait_until_ready(host);
-    assert_eq!(ipam(host).peers.len(), 3);
+    // The second worker's block may have come from the first, and is then not on this host's disk.
+    assert!(ipam(host).summary.owned < RANGE_SIZE);
     wait_until_alone(host);
 
     // The worker returns with its old disk.
