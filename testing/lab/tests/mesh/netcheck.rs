@@ -59,8 +59,8 @@ fn ping_measures_the_path_in_use_and_reports_silence() {
     let host = lab.host(1);
     eventually(DEADLINE, "VXLAN to h2 and a reduced MTU to h3", || {
         let Paths { paths, .. } = host.get("/v1/paths")?;
-        let is_settled =
-            paths.iter().all(|path| path.kind == PathKind::Vxlan || path.nickname == "h3" && path.mtu < 1400);
+        let is_settled = paths.len() == 2
+            && paths.iter().all(|path| path.kind == PathKind::Vxlan || path.nickname == "h3" && path.mtu < 1400);
         Ok(if is_settled { Progress::Done(()) } else { Progress::Missing(format!("{paths:?}")) })
     })
     .unwrap();
