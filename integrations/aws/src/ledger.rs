@@ -1,8 +1,9 @@
 //! The record of which routes belong to the mesh.
 //!
 //! EC2 routes have no tags. A route is the mesh's if this node created it, or once saw that its destination was exactly
-//! a member's prefix and its target that member's interface. It stops being so when its target changes. The record
-//! outlives the member and its interface, so that their routes can be told from an operator's.
+//! a member's prefix and its target that member's interface. So is another member's route for a part of its prefix while
+//! the whole has none, which that member keeps from before its prefix grew. A route stops being the mesh's when its target
+//! changes. The record outlives the member and its interface, so that their routes can be told from an operator's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -116,7 +117,7 @@ impl Ledger {
         self.0.retain(|key, _| key.table != id);
     }
 
-    /// The routes to an interface whose destination is exactly a member's prefix, but which are not recorded as its own.
+    /// The routes to an interface that may be a member's by their destination, but are not recorded as its own.
     fn candidates<'a>(
         &self,
         table: &'a Table,
@@ -128,7 +129,12 @@ impl Ledger {
         let routes =
             table.routes.iter().filter(|route| route.origin == Origin::Static && route.target.starts_with("eni-"));
         routes.filter_map(move |route| {
-            let (peer, node) = *owners.get(&route.destination)?;
+            let mut enclosing = std::iter::successors(Some(route.destination), IpNet::supernet);
+            let (prefix, (peer, node)) = enclosing.find_map(|prefix| Some((prefix, *owners.get(&prefix)?)))?;
+            let is_whole = |other: &Route| other.destination == prefix && other.target == route.target;
+            if prefix != route.destination && (peer == ownership.me || table.routes.iter().any(is_whole)) {
+                return None;
+            }
             (self.owner(table, route) != Some(peer)).then_some((route, peer, node))
         })
     }

@@ -172,6 +172,29 @@ fn any_node_clears_a_blackhole_that_the_new_owner_leaves() {
 }
 
 #[test]
+fn a_route_that_only_its_creator_saw_as_a_whole_prefix_is_cleared() {
+    let inner = route(net("10.32.0.240/28"), "igw");
+    let (mut vpc, mut early) = (Vpc::new(50, std::slice::from_ref(&inner)), halves(0, 1));
+    early[12..].fill(2);
+    assert_eq!(vpc.sync(1, &early), ["create 10.32.0.128/26"]);
+    vpc.settle(&[(0, halves(0, 1)), (1, halves(0, 1))]);
+    vpc.terminate(1);
+    vpc.settle(&[(0, halves(0, 0))]);
+    assert_eq!(vpc.table.routes, [inner, route(net("10.32.0.0/25"), "eni-0")]);
+}
+
+#[test]
+fn an_operators_route_into_a_routed_prefix_is_left_alone() {
+    let (mut vpc, own) = (Vpc::new(50, &[]), route(net("10.32.0.130/32"), "eni-1"));
+    vpc.settle(&[(0, halves(0, 1)), (1, halves(0, 1))]);
+    vpc.table.routes.push(own.clone());
+    vpc.settle(&[(0, halves(0, 1)), (1, halves(0, 1))]);
+    vpc.terminate(1);
+    vpc.settle(&[(0, halves(0, 0))]);
+    assert!(vpc.table.routes.contains(&Route { is_blackhole: true, ..own }));
+}
+
+#[test]
 fn a_node_moves_its_routes_from_an_earlier_interface() {
     let earlier = [route(net("10.32.0.0/25"), "eni-old"), route(net("10.32.0.192/26"), "eni-old")];
     let mut vpc = Vpc::new(50, &earlier);
