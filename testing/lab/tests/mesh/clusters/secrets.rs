@@ -82,8 +82,11 @@ fn a_cluster_secret_admits_nodes_only_to_that_cluster() {
     })
     .unwrap();
     took("a member under another cluster's name refused on both sides", started_at.elapsed());
-    assert_eq!(of_a.ping(of_b.ipv4().unwrap()).unwrap().received, 0, "nothing passes");
+    // The datapath follows the refusal in its next pass, which a busy node delays.
+    wait_until("the refused node's traffic to end", || of_a.ping(of_b.ipv4().unwrap()).unwrap().received == 0);
     reach(&of_a, &of_c);
+    let pings = Ping::to(of_b.ipv4().unwrap()).count(50).every(INTERVAL);
+    assert_eq!(pings.run(of_a.namespace()).unwrap().received, 0, "nothing passes");
 
     lab.host(4).kill().unwrap();
     lab.host(4).start_with(&["--cluster", "b"]).unwrap();
