@@ -132,7 +132,9 @@ impl Ledger {
             let mut enclosing = std::iter::successors(Some(route.destination), IpNet::supernet);
             let (prefix, (peer, node)) = enclosing.find_map(|prefix| Some((prefix, *owners.get(&prefix)?)))?;
             let is_whole = |other: &Route| other.destination == prefix && other.target == route.target;
-            if prefix != route.destination && (peer == ownership.me || table.routes.iter().any(is_whole)) {
+            // A route for one address is what an operator would add.
+            let is_single = route.destination.prefix_len() == route.destination.max_prefix_len();
+            if prefix != route.destination && (is_single || peer == ownership.me || table.routes.iter().any(is_whole)) {
                 return None;
             }
             (self.owner(table, route) != Some(peer)).then_some((route, peer, node))

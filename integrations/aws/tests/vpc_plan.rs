@@ -185,7 +185,7 @@ fn a_route_that_only_its_creator_saw_as_a_whole_prefix_is_cleared() {
 
 #[test]
 fn an_operators_route_into_a_routed_prefix_is_left_alone() {
-    let (mut vpc, own) = (Vpc::new(50, &[]), route(net("10.32.0.130/32"), "eni-1"));
+    let (mut vpc, own) = (Vpc::new(50, &[]), route(net("10.32.0.144/28"), "eni-1"));
     vpc.settle(&[(0, halves(0, 1)), (1, halves(0, 1))]);
     vpc.table.routes.push(own.clone());
     vpc.settle(&[(0, halves(0, 1)), (1, halves(0, 1))]);
