@@ -15,7 +15,7 @@ use crate::world::{PodName, World};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyQueryError {
     /// The pod name is malformed.
-    #[error("invalid pod `{0}`: expected NAMESPACE/POD or CLUSTER/NAMESPACE/POD")]
+    #[error("invalid pod `{0}`: expected NAMESPACE/POD, CLUSTER/NAMESPACE/POD or an IP address")]
     Pod(String),
     /// The port is malformed.
     #[error("invalid port `{0}`: expected PORT or PORT/PROTOCOL, with a port from 1 to 65535 and tcp, udp or sctp")]
@@ -77,7 +77,7 @@ impl FamilyVerdict {
     }
 }
 
-/// A query whether one pod may connect to another.
+/// A query whether one pod may connect to another. An end may be an IP address instead, as a name without a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyQuery {
     /// The source pod.
@@ -91,7 +91,7 @@ pub struct PolicyQuery {
 }
 
 impl PolicyQuery {
-    /// Parses two `[CLUSTER/]NAMESPACE/POD` names and `PORT[/PROTOCOL]`.
+    /// Parses two `[CLUSTER/]NAMESPACE/POD` names or IP addresses, and `PORT[/PROTOCOL]`.
     ///
     /// # Errors
     /// An argument is malformed.
@@ -178,6 +178,9 @@ impl PolicyQuery {
         mode: EvaluationMode,
     ) -> Result<Vec<(Connection, Decision)>, PolicyQueryError> {
         let addresses = |(world, name): (&World, &PodName), asked: &PodName| {
+            if let Some(address) = name.as_address() {
+                return Ok(vec![address]);
+            }
             let (addresses, _) = world.place_of(name).ok_or_else(|| PolicyQueryError::Unknown(asked.clone()))?;
             Ok(addresses.iter().copied().collect::<Vec<IpAddr>>())
         };
@@ -205,6 +208,7 @@ fn pod(text: &str) -> Result<PodName, PolicyQueryError> {
     let known = |letter: char| letter.is_ascii_alphanumeric() || "-._:@".contains(letter);
     let words: Vec<&str> = text.split('/').collect();
     let (cluster, namespace, name) = match words.as_slice() {
+        [address] if address.parse::<IpAddr>().is_ok() => (None, &"", address),
         _ if !words.iter().all(|word| word.chars().all(known)) => return Err(PolicyQueryError::Pod(text.to_owned())),
         [namespace, name] => (None, namespace, name),
         [cluster, namespace, name] => (Some((*cluster).to_owned()), namespace, name),
@@ -246,6 +250,32 @@ mod tests {
         assert_eq!([query.from.to_string(), query.to.to_string()], ["b/shop/web", "shop/db"]);
         for wrong in ["web", "a/b/c/d", "a b/c"] {
             assert!(PolicyQuery::parse(wrong, "shop/db", "80").is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_end_may_be_an_address_inside_or_outside_the_cluster() {
+        let mut world = World::default();
+        for text in [
+            r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "namespace": "shop"},
+                "status": {"podIPs": [{"ip": "10.32.0.2"}, {"ip": "fd00::2"}]}}"#,
+            r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "p", "namespace": "shop"},
+                "spec": {"podSelector": {}, "egress": [{"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]}}"#,
+        ] {
+            let objects = crate::manifest::read(serde_json::from_str(text).unwrap());
+            objects.into_iter().for_each(|object| world.put(object.unwrap()));
+        }
+        for (from, to, verdict) in [
+            ("shop/web", "192.0.2.7", "allow"),
+            ("shop/web", "198.51.100.7", "deny"),
+            ("shop/web", "2001:db8::7", "deny"),
+            ("10.32.0.2", "198.51.100.7", "deny"),
+            ("192.0.2.7", "shop/web", "deny"),
+        ] {
+            let (_, answer) =
+                PolicyQuery::parse(from, to, "443").unwrap().answer(&world, EvaluationMode::InForce).unwrap();
+            assert_eq!(answer.verdict, verdict, "{from} to {to}");
+            assert!(!answer.reason.contains("/192"), "{}", answer.reason);
         }
     }
 

@@ -21,6 +21,11 @@ pub struct PodName {
 }
 
 impl PodName {
+    /// The IP address that an end of a query stands for.
+    pub(crate) fn as_address(&self) -> Option<IpAddr> {
+        (self.cluster.is_none() && self.namespace.is_empty()).then(|| self.name.parse().ok())?
+    }
+
     /// Whether the namespace and name are equal, ignoring the cluster.
     pub(crate) fn has_same_name(&self, other: &Self) -> bool {
         (&self.namespace, &self.name) == (&other.namespace, &other.name)
@@ -29,6 +34,9 @@ impl PodName {
 
 impl fmt::Display for PodName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.as_address().is_some() {
+            return f.write_str(&self.name);
+        }
         let cluster = self.cluster.iter().map(|cluster| format!("{cluster}/")).collect::<String>();
         write!(f, "{cluster}{}/{}", self.namespace, self.name)
     }

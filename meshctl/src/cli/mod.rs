@@ -516,9 +516,9 @@ pub(crate) struct ExplainArgs {
     /// Evaluate multicast that FROM sends to this group and TO subscribes to
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) group: Option<String>,
-    /// Source pod, as NAMESPACE/POD or CLUSTER/NAMESPACE/POD
+    /// Source, as NAMESPACE/POD, CLUSTER/NAMESPACE/POD or an IP address
     pub(crate) from: String,
-    /// Destination pod, in the same form
+    /// Destination, in the same form
     pub(crate) to: String,
     /// PORT or PORT/PROTOCOL. The default protocol is TCP, or UDP with --group
     pub(crate) port: String,

@@ -184,6 +184,8 @@ pub(super) fn explain(state: &State, question: &PolicyQuery, mode: EvaluationMod
 
 /// The installed rules' verdict on the first packet, for the local endpoints.
 fn installed(state: &State, question: &PolicyQuery, connection: &Connection) -> Option<String> {
+    // An address may be this host's, to which other rules apply.
+    [&question.from, &question.to].into_iter().try_for_each(|end| state.sources.world().place_of(end).map(drop))?;
     let reported = |name: &PodName, direction| {
         let link = state.links.iter().find(|(_, pod)| pod.name == *name).map(|(link, _)| link)?;
         let verdict = if state.installed.allows(link, direction, connection) { "pass" } else { "drop" };

@@ -55,7 +55,9 @@ impl Diagnostic {
     pub fn could_change(&self, question: &PolicyQuery) -> bool {
         match &self.affected {
             AffectedScope::None => false,
-            AffectedScope::Namespace(name) => [&question.from, &question.to].iter().any(|pod| pod.namespace == *name),
+            AffectedScope::Namespace(name) => {
+                [&question.from, &question.to].iter().any(|pod| pod.namespace == *name || pod.as_address().is_some())
+            }
             AffectedScope::All => true,
         }
     }
