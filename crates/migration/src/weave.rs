@@ -48,6 +48,11 @@ pub(crate) fn read(daemon_set: &Value, router: &Container, config_maps: ConfigMa
     if router.variables.contains_key("EXTRA_ARGS") && router.variable("EXTRA_ARGS").is_err() {
         settings.push(Setting::new("EXTRA_ARGS", "not read from its Secret; translate it yourself"));
     }
+    if last("metrics-addr").is_none() {
+        settings.push(
+            Setting::new("metrics on all addresses", "the metrics have other names").with("metrics.exposed", true),
+        );
+    }
     if !encrypted {
         settings.push(Setting::new("no password", "Meshwork encrypts; MESHD_ENCRYPTION=off would turn that off"));
     }

@@ -9,7 +9,7 @@ use meshwork_pod_network::ClusterNetworks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::policies::{admits_moved_pods, blocks_moved_pods};
+use super::policies::{admits_moved_pods, blocks_moved_pods, difference_from_weave};
 use super::progress::{Network, NodeProgress, controller, has_local_data, is_helper};
 use super::{items, text};
 use crate::table::columns;
@@ -178,6 +178,9 @@ fn notes(old: &OldNetwork, ranges: &[IpNet], cluster: &Snapshot) -> Vec<String> 
     });
     for policy in &cluster.policies {
         let name = ObjectName::of(policy);
+        if let Some(difference) = difference_from_weave(policy).filter(|_| old.enforces_policy && kind == Kind::Weave) {
+            notes.push(format!("NetworkPolicy {name} {difference}."));
+        }
         if blocks_moved_pods(policy, &old.ranges, ranges) {
             notes.push(format!("NetworkPolicy {name} has an ipBlock for the old range; add {new} first."));
         }

@@ -1,4 +1,4 @@
-//! Finds the NetworkPolicy `ipBlock`s whose meaning changes when pods get new addresses. No I/O.
+//! Finds the NetworkPolicies whose effect changes when pods move. No I/O.
 
 use anyhow::bail;
 use ipnet::IpNet;
@@ -56,6 +56,23 @@ pub(super) fn blocks_moved_pods(policy: &Value, old: &[IpNet], new: &[IpNet]) ->
 /// Whether a block excepts pods by their old addresses and admits their new ones, as it may if those are unknown.
 pub(super) fn admits_moved_pods(policy: &Value, old: &[IpNet], new: &[IpNet]) -> bool {
     rules(policy).iter().flatten().any(|block| block.excepts(old) && (new.is_empty() || block.admits(new)))
+}
+
+fn ports(policy: &Value) -> impl Iterator<Item = &Value> {
+    ["ingress", "egress"]
+        .into_iter()
+        .flat_map(|direction| items(&policy["spec"][direction]))
+        .flat_map(|rule| items(&rule["ports"]))
+}
+
+/// What Meshwork enforces of a policy that weave-npc does not.
+pub(super) fn difference_from_weave(policy: &Value) -> Option<&'static str> {
+    if ports(policy).any(|port| port["port"].is_string()) {
+        return Some("has a named port, so Weave Net ignores it; it starts to block traffic as pods move");
+    }
+    let has_range = ports(policy).any(|port| port["endPort"].as_u64() > port["port"].as_u64());
+    has_range
+        .then_some("has a port range, of which Weave Net allows only the first port; moved pods get the whole range")
 }
 
 /// Refuses to move pods if that would widen their access.

@@ -55,7 +55,8 @@ fn a_default_weave_needs_another_range_and_other_ports() {
         "MESHD_LISTEN": "0.0.0.0:6785",
         "MESHD_VXLAN_PORT": "6786",
     });
-    assert_eq!(plan.values, json!({ "settings": settings, "metrics": { "policyPort": 6787, "daemonPort": 6788 } }));
+    let metrics = json!({ "exposed": true, "policyPort": 6787, "daemonPort": 6788 });
+    assert_eq!(plan.values, json!({ "settings": settings, "metrics": metrics }));
     for statement in ["not encrypted by Meshwork", "which does not encrypt", "NetworkPolicy stays enforced"] {
         assert!(plan.table().contains(statement), "{statement}");
     }
@@ -172,6 +173,23 @@ fn the_new_range_avoids_everything_in_use() {
         assert!(with_node("192.0.2.1", &[requested]).contains(reason), "{requested}");
     }
     assert!(with_node("10.33.0.1", &[]).contains("contains the node address"));
+}
+
+#[test]
+fn the_plan_names_the_policies_that_weave_does_not_enforce_as_written() {
+    let policy = |name: &str, port: Value| json!({ "metadata": { "namespace": "a", "name": name }, "spec": { "ingress": [{ "ports": [port] }] } });
+    let policies = vec![
+        policy("named", json!({ "port": "http" })),
+        policy("range", json!({ "port": 80, "endPort": 90 })),
+        policy("plain", json!({ "port": 80, "endPort": 80 })),
+    ];
+    let (old, cluster) =
+        (read(&[weave(json!([]), json!([]))], &json!({})).unwrap(), Snapshot { policies, ..Snapshot::default() });
+    let table = Plan::new(old, &cluster, &[]).unwrap().table();
+    assert_eq!(
+        ["a/named has a named port", "a/range has a port range", "a/plain"].map(|note| table.contains(note)),
+        [true, true, false]
+    );
 }
 
 #[test]
