@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::discovery::SELECTOR;
 use super::terminal::printable;
-use super::{Invocation, NodePod, is_ready};
+use super::{Invocation, NodePod, is_ready, pod_failure};
 
 /// Minimum kernel version.
 const MIN_KERNEL: (u32, u32) = (5, 14);
@@ -34,11 +34,11 @@ pub(super) fn check(invocation: &Invocation, range: Option<Ipv4Net>) -> anyhow::
     if daemon_sets.is_empty() {
         return Ok(Installation::new(false, preflight(invocation, &nodes, range)?));
     }
-    let mut steps: Vec<Step> =
-        daemon_sets.iter().map(|set| Step::of(text(&set["metadata"]["name"]), rolled_out(set))).collect();
+    let mut steps =
+        daemon_sets.iter().map(|set| check_daemon_set(invocation, set)).collect::<anyhow::Result<Vec<_>>>()?;
     steps.extend(nodes.iter().map(|node| Step::of(text(&node["metadata"]["name"]), check_schedulable(node))));
     let pods = invocation.own_pods(SELECTOR)?;
-    steps.extend(pods.iter().filter(|pod| !is_ready(pod)).map(pod_failure));
+    steps.extend(pods.iter().filter(|pod| !is_ready(pod)).map(pod_failure::step));
     let daemons: Vec<NodePod> = ready_daemons(&pods);
     for node in nodes.iter().filter(|node| node["status"]["nodeInfo"]["operatingSystem"] == "linux") {
         let name = text(&node["metadata"]["name"]);
@@ -57,17 +57,23 @@ fn ready_daemons(pods: &[Value]) -> Vec<NodePod> {
     super::running(daemons).into_iter().filter(|pod| pod.ready).collect()
 }
 
-/// Why a pod is not ready, preferring its termination message.
-fn pod_failure(pod: &Value) -> Step {
-    let containers = ["initContainerStatuses", "containerStatuses"].map(|key| pod["status"][key].as_array());
-    let states: Vec<_> = containers.into_iter().flatten().flatten().collect();
-    let ended = states.iter().flat_map(|one| [&one["state"]["terminated"], &one["lastState"]["terminated"]]);
-    let ended = ended.filter(|end| end["exitCode"].as_u64() != Some(0));
-    let waits = states.iter().map(|one| &one["state"]["waiting"]);
-    let message = ended.chain(waits).find_map(|state| state["message"].as_str().or(state["reason"].as_str()));
-    let (namespace, name) = (text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]));
-    let why = message.and_then(|message| message.lines().last()).unwrap_or("the pod is starting").to_owned();
-    Step::wrong(format!("{}, {namespace}/{name}", text(&pod["spec"]["nodeName"])), why)
+/// Adds the API server's reason if it refuses the DaemonSet's pods, as Pod Security admission does.
+fn check_daemon_set(invocation: &Invocation, set: &Value) -> anyhow::Result<Step> {
+    let (metadata, mut result) = (&set["metadata"], rolled_out(set));
+    let [wanted, created] =
+        ["desiredNumberScheduled", "updatedNumberScheduled"].map(|key| set["status"][key].as_u64().unwrap_or_default());
+    if let Err(problem) = &mut result
+        && created < wanted.max(1)
+    {
+        let about = format!("--field-selector=involvedObject.uid={}", text(&metadata["uid"]));
+        // The check must work for users who may not read events.
+        let events = invocation.list(&["events", "--namespace", invocation.namespace()?, &about]).unwrap_or_default();
+        let latest = events.iter().max_by_key(|event| text(&event["lastTimestamp"]));
+        if let Some(event) = latest.filter(|event| event["reason"] == "FailedCreate") {
+            *problem = pod_failure::refusal(text(&event["message"]), text(&metadata["namespace"]));
+        }
+    }
+    Ok(Step::of(text(&metadata["name"]), result))
 }
 
 fn preflight(invocation: &Invocation, nodes: &[Value], range: Option<Ipv4Net>) -> anyhow::Result<Vec<Step>> {
@@ -161,7 +167,10 @@ fn check_schedulable(node: &Value) -> Result<String, String> {
     }
     let lacks_network = condition(node, "NetworkUnavailable").filter(|network| network["status"] == "True");
     let wrong = lacks_network.or_else(|| condition(node, "Ready").filter(|ready| ready["status"] != "True"));
-    wrong.map_or_else(|| Ok("schedulable".to_owned()), |condition| Err(text(&condition["message"]).to_owned()))
+    let is_full = node["metadata"]["labels"]["meshwork/full-node"].is_string();
+    let note =
+        if is_full { "; without room for a second meshwork pod, so a rollout restarts meshd in place" } else { "" };
+    wrong.map_or_else(|| Ok(format!("schedulable{note}")), |condition| Err(text(&condition["message"]).to_owned()))
 }
 
 /// Runs `meshctl check install` on a node. Returns the failed checks, or the path check if all passed.
@@ -241,24 +250,6 @@ mod tests {
         let pods = [pod("a", "policy", "True"), pod("b", "node", "False"), pod("c", "node", "True")];
         let names: Vec<_> = ready_daemons(&pods).into_iter().map(|pod| pod.pod).collect();
         assert_eq!(names, ["c"]);
-    }
-
-    #[test]
-    fn a_failed_pod_reports_its_termination_message() {
-        let pod = json!({
-            "metadata": { "name": "meshwork-1", "namespace": "kube-system" },
-            "spec": { "nodeName": "n1" },
-            "status": {
-                "initContainerStatuses": [{ "state": { "terminated": { "exitCode": 0, "reason": "Completed" } } }],
-                "containerStatuses": [{
-                    "state": { "waiting": { "reason": "CrashLoopBackOff", "message": "back-off 10s" } },
-                    "lastState": { "terminated": { "exitCode": 2, "reason": "Error", "message": "meshd: --mtu: no\n" } },
-                }],
-            },
-        });
-        let step = pod_failure(&pod);
-        assert_eq!((step.good, step.found.as_str()), (false, "meshd: --mtu: no"));
-        assert_eq!(pod_failure(&json!({})).found, "the pod is starting");
     }
 
     #[test]

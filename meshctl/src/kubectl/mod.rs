@@ -7,6 +7,7 @@ mod discovery;
 mod flows;
 mod install;
 mod migrate;
+mod pod_failure;
 mod report;
 mod terminal;
 mod ui;
@@ -18,6 +19,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use clap::CommandFactory as _;
 use serde_json::{Map, Value};
 
 use self::discovery::DAEMON_SELECTOR;
@@ -130,25 +132,18 @@ impl Invocation {
     fn read(mut arguments: impl Iterator<Item = String>) -> anyhow::Result<Self> {
         let mut invocation = Self::default();
         while let Some(argument) = arguments.next() {
-            match argument.as_str() {
-                "--node" => invocation.node = Some(arguments.next().context("--node needs a name")?),
-                "-n" | "--namespace" => {
-                    invocation.namespace = arguments.next().context("--namespace needs a name")?.into();
-                }
-                joined if joined.starts_with("--namespace=") => {
-                    invocation.namespace = joined["--namespace=".len()..].to_owned().into();
-                }
-                "--context" | "--kubeconfig" => {
-                    let value = arguments.next().with_context(|| format!("{argument} needs a value"))?;
-                    invocation.cluster.extend([argument, value]);
-                }
-                _ => {
-                    invocation.arguments.push(argument);
-                    break;
-                }
+            if !invocation.take_option(&argument, &mut arguments)? {
+                invocation.arguments.push(argument);
+                break;
             }
         }
-        invocation.arguments.extend(arguments);
+        // kubectl accepts its options after the command too, but some commands have options of the same names.
+        while let Some(argument) = arguments.next() {
+            let name = argument.split('=').next().unwrap_or_default();
+            if has_option(&invocation.arguments, name) || !invocation.take_option(&argument, &mut arguments)? {
+                invocation.arguments.push(argument);
+            }
+        }
         match invocation.arguments.first().map(String::as_str) {
             None => bail!("a command is required"),
             Some("-h" | "--help" | "help") => {
@@ -166,6 +161,24 @@ impl Invocation {
             }
             Some(_) => Ok(invocation),
         }
+    }
+
+    /// Returns false unless the word is one of the plugin's options.
+    fn take_option(&mut self, word: &str, rest: &mut impl Iterator<Item = String>) -> anyhow::Result<bool> {
+        let (name, joined) = match (word.split_once('='), word.strip_prefix("-n")) {
+            (Some((name, value)), _) => (name, Some(value)),
+            (None, Some(value)) if !value.is_empty() => ("-n", Some(value)),
+            _ => (word, None),
+        };
+        let mut value =
+            || joined.map(str::to_owned).or_else(|| rest.next()).with_context(|| format!("{name} needs a value"));
+        match name {
+            "--node" => self.node = Some(value()?),
+            "-n" | "--namespace" => self.namespace = value()?.into(),
+            "--context" | "--kubeconfig" => self.cluster.extend([name.to_owned(), value()?]),
+            _ => return Ok(false),
+        }
+        Ok(true)
     }
 
     /// Whether the command changes nothing and terminates by itself.
@@ -222,6 +235,17 @@ impl Invocation {
     fn any_pod(&self) -> anyhow::Result<NodePod> {
         self.pods()?.into_iter().min_by_key(|pod| !pod.ready).context("no running meshd pod was found")
     }
+}
+
+/// Whether the option belongs to the `meshctl` command that `words` begin, or follows `--`.
+fn has_option(words: &[String], name: &str) -> bool {
+    let root = Cli::command();
+    let command = words.iter().fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    let is_named = |option: &clap::Arg| {
+        name.strip_prefix("--").is_some_and(|long| option.get_long() == Some(long))
+            || option.get_short().is_some_and(|short| name.starts_with(&format!("-{short}")))
+    };
+    words.iter().any(|word| word == "--") || command.get_arguments().any(is_named)
 }
 
 /// One running pod per node, preferring a ready one: a node has two during a takeover.
@@ -291,10 +315,10 @@ mod tests {
 
     #[test]
     fn commands_that_change_state_need_a_node() {
-        let invocation = read("--context east --node n1 drain --node n2").unwrap();
+        let invocation = read("--context east --node n1 drain").unwrap();
         assert_eq!(
             (invocation.cluster.len(), invocation.node.as_deref(), invocation.arguments.len()),
-            (2, Some("n1"), 3)
+            (2, Some("n1"), 1)
         );
         assert!(read("status -o json").is_ok());
         assert!(read("status peers").is_ok() && read("ps").is_ok() && read("drain --help").is_ok());
@@ -303,6 +327,21 @@ mod tests {
         assert!(read("invite --address east.example").is_ok() && read("trace web db:80").is_ok());
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn options_are_accepted_in_kubectls_forms_unless_the_command_has_them() {
+        let expected = read("--context east --namespace mesh status peers").unwrap();
+        for line in [
+            "--context=east -nmesh status peers",
+            "status -n mesh peers --context east",
+            "status peers --context=east -n=mesh",
+        ] {
+            assert_eq!(read(line).unwrap(), expected, "{line}");
+        }
+        for line in ["--node n1 attach --namespace shop web", "--node n1 check install -- --kubeconfig file"] {
+            assert_eq!(read(line).unwrap().arguments.join(" "), line.replace("--node n1 ", ""));
         }
     }
 
