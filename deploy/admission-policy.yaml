@@ -1,5 +1,28 @@
 # Made from chart/ by scripts/manifest: change it there.
 ---
+# Lets the nodes restore a deleted Secret. Without the policy above, a node could create it as another account's token.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: meshwork-restore
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: meshwork
+    app.kubernetes.io/version: "0.1.0"
+rules:
+- { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [patch, create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: meshwork-restore
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: meshwork
+    app.kubernetes.io/version: "0.1.0"
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshwork-restore }
+subjects: [{ kind: ServiceAccount, name: meshwork, namespace: kube-system }]
+---
 # Limits what a node may write within the objects that its roles name. It needs Kubernetes 1.30.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -13,15 +36,16 @@ spec:
   matchConstraints:
     resourceRules:
     - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes/status] }
-    - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [secrets], resourceNames: [meshwork] }
-    - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [configmaps], resourceNames: [meshwork-ring, meshwork-addresses] }
+    - { apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [secrets], resourceNames: [meshwork] }
+    - { apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [configmaps], resourceNames: [meshwork-ring, meshwork-addresses] }
   matchConditions:
   - name: by-a-node
     expression: request.userInfo.username == 'system:serviceaccount:kube-system:meshwork'
   variables:
   # Untyped, because the kinds have different fields.
   - { name: new, expression: dyn(object) }
-  - { name: old, expression: dyn(oldObject) }
+  - { name: isCreation, expression: request.operation == 'CREATE' }
+  - { name: old, expression: "variables.isCreation ? dyn({'metadata': {}}) : dyn(oldObject)" }
   - { name: isNode, expression: request.resource.resource == 'nodes' }
   - { name: isSecret, expression: request.resource.resource == 'secrets' }
   - { name: data, expression: "variables.new.?data.orValue({})" }
@@ -37,8 +61,16 @@ spec:
   - message: a Meshwork node may not change labels, annotations, finalizers or owners
     reason: Forbidden
     expression: >-
-      ['labels', 'annotations', 'finalizers', 'ownerReferences'].all(field,
-      variables.new.metadata[?field] == variables.old.metadata[?field])
+      ['finalizers', 'ownerReferences'].all(field, variables.new.metadata[?field] == variables.old.metadata[?field]) &&
+      ['labels', 'annotations'].all(field, [variables.new, variables.old].all(one, dyn(one.metadata[?field].orValue({})).all(key,
+      variables.new.metadata[?field][?key] == variables.old.metadata[?field][?key] ||
+      variables.isCreation && key.matches('^(app[.]kubernetes[.]io|(meta[.])?helm[.]sh)/') ||
+      variables.isNode && field == 'labels' && key == 'meshwork/full-node' &&
+      variables.new.metadata[?field][?key].orValue(one.metadata.uid) == one.metadata.uid)))
+  # Kubernetes would fill a Secret of another type with the token of any service account.
+  - message: a Meshwork node may create only an opaque Secret
+    reason: Forbidden
+    expression: "!variables.isSecret || !variables.isCreation || variables.new.type == 'Opaque'"
   # The API server adds the name to every pod's token, unless its feature ServiceAccountTokenPodNodeInfo is off.
   - message: a Meshwork node may change only the Node that its token names
     reason: Forbidden
@@ -64,10 +96,12 @@ spec:
     reason: Forbidden
     expression: variables.isNode || request.name != 'meshwork-ring' || variables.changed.all(key, key in ['entry', 'network'])
   # W10= is an empty list.
-  - message: a Meshwork node may only redeem a token, replace existing secrets and clear the key join
+  - message: a Meshwork node may only restore an empty Secret, redeem a token, replace existing secrets and clear the key join
     reason: Forbidden
     expression: >-
       !variables.isSecret || variables.changed.all(key,
+      key in ['accepted', 'cluster-secrets', 'join', 'join-claim', 'join-settings'] &&
+      !('secret' in variables.oldData) && !(key in variables.oldData) ||
       key in ['secret', 'replaced-key-ids'] ||
       key in ['join-claim', 'join-settings', 'cluster-secrets'] && variables.isJoining ||
       key == 'join' && variables.data[key] == '' ||

@@ -26,7 +26,10 @@ kind: Secret
 metadata:
   name: meshwork
   namespace: kube-system
-  annotations: { helm.sh/resource-policy: keep }
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   labels:
     app.kubernetes.io/name: meshwork
     app.kubernetes.io/version: "0.1.0"
@@ -36,7 +39,10 @@ kind: ConfigMap
 metadata:
   name: meshwork-ring
   namespace: kube-system
-  annotations: { helm.sh/resource-policy: keep }
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   labels:
     app.kubernetes.io/name: meshwork
     app.kubernetes.io/version: "0.1.0"
@@ -47,12 +53,15 @@ kind: ConfigMap
 metadata:
   name: meshwork-addresses
   namespace: kube-system
-  annotations: { helm.sh/resource-policy: keep }
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   labels:
     app.kubernetes.io/name: meshwork
     app.kubernetes.io/version: "0.1.0"
 ---
-# Environment variables for meshd (see `meshd --help`). Apply changes with `kubectl rollout restart ds/meshwork`.
+# Environment variables for meshd (see `meshd --help`). After editing them by hand, run `kubectl rollout restart ds/meshwork`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -72,7 +81,7 @@ metadata:
 rules:
 # Discover peers and detect deleted nodes.
 - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
-# Set the NetworkUnavailable condition and publish events.
+# Set the NetworkUnavailable condition and the label meshwork/full-node, and publish events.
 - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
 - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 # Attach an event to a pod that lost its address.
@@ -138,7 +147,8 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshwork-policy }
 subjects: [{ kind: ServiceAccount, name: meshwork-policy, namespace: kube-system }]
 ---
-# Access to the mesh secret, the IPAM ring entry and kept addresses. There is no `create`, which would allow creating node bootstrap tokens.
+# Access to the mesh secret, the IPAM ring entry and kept addresses. With names, `create` allows only
+# restoring that object. For the Secret it is safe only under the admission policy, which therefore grants it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -148,10 +158,10 @@ metadata:
     app.kubernetes.io/name: meshwork
     app.kubernetes.io/version: "0.1.0"
 rules:
-- { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
+- { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, list, watch, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, list, watch, update, patch, create] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update, patch, create] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get, list, watch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -195,8 +205,15 @@ spec:
       # SELinux denies ordinary containers access to host resources.
       securityContext: { seLinuxOptions: { type: spc_t, level: s0 } }
       serviceAccountName: meshwork
+      # A node without room for two of these pods labels itself. There the new pod waits for the old one to end, and evicts nothing.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: meshwork/full-node
+            labelSelector:
+              matchLabels: { app.kubernetes.io/name: meshwork, app.kubernetes.io/component: node }
       initContainers:
-      # Writes the mesh secret and daemon settings, and installs the CNI plugin.
+      # Writes the mesh secret and daemon settings, and installs the CNI plugins.
       - name: prepare
         image: ghcr.io/meshwork/meshwork:0.1.0
         imagePullPolicy: IfNotPresent
@@ -272,6 +289,7 @@ spec:
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         - { name: MESH_CLUSTER_CACHE_DIR, value: /var/lib/meshwork/namespace-cache }
+        - { name: MESH_CLUSTER_COPIES_DIR, value: /var/lib/meshwork/object-copies }
         securityContext: *files
         resources:
           requests:
@@ -282,9 +300,11 @@ spec:
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
         - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
+        - { name: object-copies, mountPath: /var/lib/meshwork/object-copies }
       volumes:
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
+      - { name: object-copies, hostPath: { path: /var/lib/meshwork/object-copies, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
       - { name: plugins, hostPath: { path: "/opt/cni/bin", type: DirectoryOrCreate } }
       - { name: networks, hostPath: { path: "/etc/cni/net.d", type: DirectoryOrCreate } }

@@ -19,7 +19,7 @@ join: ""
 # them. This lets every node modify EndpointSlices, and therefore redirect any Service in the cluster.
 imports: false
 
-# Environment variables for meshd on every node, for example:
+# Environment variables for meshd on every node. A change rolls the pods. For example:
 #   MESHD_IPAM_RANGE: 10.48.0.0/12
 #   MESHD_ENCRYPTION: trusted
 #   MESHD_TRUSTED_SUBNET: 192.0.2.0/24

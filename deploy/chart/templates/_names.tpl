@@ -7,6 +7,13 @@ app.kubernetes.io/name: meshwork
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end -}}
 
+{{- /* Annotations that keep deployment tools from deleting an object that the nodes have filled. */ -}}
+{{- define "kept" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Prune=false,Delete=false
+kustomize.toolkit.fluxcd.io/prune: disabled
+{{- end -}}
+
 {{- /* Pod settings shared by both DaemonSets, which must run on every node before other pods. */ -}}
 {{- define "node-pod" -}}
 hostNetwork: true

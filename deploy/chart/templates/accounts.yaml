@@ -13,7 +13,7 @@ metadata:
 rules:
 # Discover peers and detect deleted nodes.
 - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
-# Set the NetworkUnavailable condition and publish events.
+# Set the NetworkUnavailable condition and the label meshwork/full-node, and publish events.
 - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
 - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 # Attach an event to a pod that lost its address.
@@ -57,7 +57,8 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: meshwork }
 subjects: [{ kind: ServiceAccount, name: meshwork, namespace: {{ .Release.Namespace }} }]
 ---
-# Access to the mesh secret, the IPAM ring entry and kept addresses. There is no `create`, which would allow creating node bootstrap tokens.
+# Access to the mesh secret, the IPAM ring entry and kept addresses. With names, `create` allows only
+# restoring that object. For the Secret it is safe only under the admission policy, which therefore grants it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -65,10 +66,10 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "labels" . | nindent 4 }}
 rules:
-- { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update] }
-- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get] }
+- { apiGroups: [""], resources: [secrets], resourceNames: [meshwork], verbs: [get, list, watch, update] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, list, watch, update, patch, create] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update, patch, create] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get, list, watch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -16,11 +16,22 @@ spec:
       labels:
         app.kubernetes.io/component: node
         {{- include "labels" . | nindent 8 }}
+      {{- with .Values.settings }}
+      # meshd reads the ConfigMap only when it starts, so a change must replace the pods.
+      annotations: { meshwork/settings-checksum: {{ toJson . | sha256sum | quote }} }
+      {{- end }}
     spec:
       {{- include "node-pod" . | nindent 6 }}
       serviceAccountName: meshwork
+      # A node without room for two of these pods labels itself. There the new pod waits for the old one to end, and evicts nothing.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: meshwork/full-node
+            labelSelector:
+              matchLabels: { app.kubernetes.io/name: meshwork, app.kubernetes.io/component: node }
       initContainers:
-      # Writes the mesh secret and daemon settings, and installs the CNI plugin.
+      # Writes the mesh secret and daemon settings, and installs the CNI plugins.
       - name: prepare
         image: {{ include "image" . }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -184,6 +195,7 @@ spec:
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         - { name: MESH_CLUSTER_CACHE_DIR, value: /var/lib/meshwork/namespace-cache }
+        - { name: MESH_CLUSTER_COPIES_DIR, value: /var/lib/meshwork/object-copies }
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
@@ -194,6 +206,7 @@ spec:
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
         - { name: networks, mountPath: /etc/cni/net.d }
         - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
+        - { name: object-copies, mountPath: /var/lib/meshwork/object-copies }
       {{- if (.Values.aws).routeTables }}
       # Keeps this node's routes in the VPC's route tables.
       - name: aws
@@ -245,6 +258,7 @@ spec:
       {{- end }}
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
       - { name: namespace-cache, hostPath: { path: /var/lib/meshwork/namespace-cache, type: DirectoryOrCreate } }
+      - { name: object-copies, hostPath: { path: /var/lib/meshwork/object-copies, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
       - { name: plugins, hostPath: { path: {{ (.Values.cni).binDir | default "/opt/cni/bin" | quote }}, type: DirectoryOrCreate } }
       - { name: networks, hostPath: { path: {{ (.Values.cni).confDir | default "/etc/cni/net.d" | quote }}, type: DirectoryOrCreate } }

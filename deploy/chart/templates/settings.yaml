@@ -6,7 +6,7 @@ kind: Secret
 metadata:
   name: meshwork
   namespace: {{ .Release.Namespace }}
-  annotations: { helm.sh/resource-policy: keep }
+  annotations: {{- include "kept" . | nindent 4 }}
   labels: {{- include "labels" . | nindent 4 }}
 {{- with .Values.join }}
 stringData: { join: {{ . | quote }} }
@@ -17,7 +17,7 @@ kind: ConfigMap
 metadata:
   name: meshwork-ring
   namespace: {{ .Release.Namespace }}
-  annotations: { helm.sh/resource-policy: keep }
+  annotations: {{- include "kept" . | nindent 4 }}
   labels: {{- include "labels" . | nindent 4 }}
 ---
 # The addresses that StatefulSet pods keep, written by the nodes.
@@ -26,10 +26,10 @@ kind: ConfigMap
 metadata:
   name: meshwork-addresses
   namespace: {{ .Release.Namespace }}
-  annotations: { helm.sh/resource-policy: keep }
+  annotations: {{- include "kept" . | nindent 4 }}
   labels: {{- include "labels" . | nindent 4 }}
 ---
-# Environment variables for meshd (see `meshd --help`). Apply changes with `kubectl rollout restart ds/meshwork`.
+# Environment variables for meshd (see `meshd --help`). After editing them by hand, run `kubectl rollout restart ds/meshwork`.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -23,6 +23,9 @@ const XTABLES_DIRECTORIES: [&str; 4] =
 /// Where `meshwork_sys::nft` looks for the newer nft.
 const NFT_FALLBACK: &str = "/opt/meshwork/nft";
 
+/// Where `mesh-cluster` looks for the standard CNI plugins.
+const CNI_PLUGINS: &str = "/opt/meshwork/cni";
+
 /// The CA bundle, needed for DNS over TLS and the EC2 API. This machine's is used only if the sysroot has none.
 const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
@@ -40,6 +43,10 @@ struct Flags {
     /// Directory with a newer nft, from scripts/nft-bundle, for hosts whose rules crash the sysroot's nft
     #[arg(long, value_name = "DIRECTORY")]
     nft_fallback: Option<PathBuf>,
+
+    /// Directory with the standard CNI plugins, from scripts/cni-plugins, for nodes that lack them
+    #[arg(long, value_name = "DIRECTORY")]
+    cni_plugins: Option<PathBuf>,
 
     /// Image name and tag
     #[arg(long, value_name = "NAME", default_value = concat!("ghcr.io/meshwork/meshwork:", env!("CARGO_PKG_VERSION")))]
@@ -96,9 +103,11 @@ fn build(flags: &Flags) -> Result<u64, ImageError> {
     let optional = OPTIONAL_PROGRAMS.iter().filter(|name| flags.programs.join(name).exists());
     let mut own = PROGRAMS.iter().chain(optional).map(|name| (flags.programs.join(name), format!("/bin/{name}")));
     let mut layer = firewall_tools(&flags.system)?;
-    for file in flags.nft_fallback.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
-        let file = file?;
-        layer = layer.with(Path::new(NFT_FALLBACK).join(file.file_name()), std::fs::read(file.path())?, 0o755);
+    for (source, target) in [(&flags.nft_fallback, NFT_FALLBACK), (&flags.cni_plugins, CNI_PLUGINS)] {
+        for file in source.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
+            let file = file?;
+            layer = layer.with(Path::new(target).join(file.file_name()), std::fs::read(file.path())?, 0o755);
+        }
     }
     let layer = own.try_fold(layer, |layer, (program, path)| layer.program(&flags.system, &program, path))?;
     let layer = layer.with_link(Path::new("/bin").join(ELECTION), "mesh-cluster").with_folder("/tmp");

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{ClusterError, has_code};
 use crate::flags::ElectArgs;
+use crate::founding;
 use crate::pod_network::{self, NETWORK_KEY};
 
 /// The ConfigMap, which the manifest creates empty.
@@ -61,7 +62,7 @@ pub(crate) async fn answer(client: Client, ElectArgs { place, state_dir }: &Elec
     let mut proposal = String::new();
     std::io::stdin().take(MAX_PROPOSAL_BYTES).read_to_string(&mut proposal)?;
     let proposal = parse::<Entry>(&proposal)?;
-    let nodes = Nodes { api: Api::all(client.clone()) };
+    let nodes = Nodes { api: Api::all(client.clone()), own_name: place.node.clone() };
     let own = nodes.uid(&place.node).await?;
     let network = pod_network::in_use(state_dir)?;
     let first = agree(&Api::namespaced(client, &place.namespace), &nodes, &proposal, &own, network.as_ref()).await?;
@@ -82,7 +83,12 @@ async fn agree(
             found.data.as_ref().and_then(|data| data.get(ENTRY_KEY)).map(|text| parse::<Record>(text)).transpose()?;
         let own_alone = BTreeSet::from([own.to_owned()]);
         let next = match stored {
-            None => Record { entry: proposal.clone(), holders: own_alone },
+            None => match nodes.other_ring_holders().await? {
+                holders if holders.is_empty() => Record { entry: proposal.clone(), holders: own_alone },
+                // A holder may have written the entry since it was read.
+                _ if has_changed(maps, &found).await? => continue,
+                holders => return Err(founding::refusal("the ring entry in the ConfigMap meshwork-ring", &holders)),
+            },
             Some(mut stored) => {
                 stored.holders = nodes.existing(stored.holders).await?;
                 match evaluate(&stored, proposal, own) {
@@ -95,6 +101,8 @@ async fn agree(
                         stored.holders.remove(own);
                         stored
                     }
+                    // The list of holders is partial, and outdated in a restored backup.
+                    Verdict::Replace if !nodes.other_ring_holders().await?.is_empty() => return Ok(stored.entry),
                     Verdict::Replace => Record { entry: proposal.clone(), holders: own_alone },
                 }
             }
@@ -105,6 +113,11 @@ async fn agree(
             written => drop(written.map_err(ClusterError::request("update ConfigMap meshwork-ring"))?),
         }
     }
+}
+
+async fn has_changed(maps: &Api<ConfigMap>, read: &ConfigMap) -> Result<bool, ClusterError> {
+    let now = maps.get_metadata(RING).await.map_err(ClusterError::request("get ConfigMap meshwork-ring"))?;
+    Ok(now.metadata.resource_version != read.metadata.resource_version)
 }
 
 /// Evaluates a proposal. Deleted Nodes must already have been removed from the holders.
@@ -123,9 +136,14 @@ fn evaluate(stored: &Record, proposal: &Entry, own: &str) -> Verdict {
 
 struct Nodes {
     api: Api<Node>,
+    own_name: String,
 }
 
 impl Nodes {
+    async fn other_ring_holders(&self) -> Result<BTreeSet<String>, ClusterError> {
+        founding::other_ring_holders(&self.api.clone().into_client(), &self.own_name).await
+    }
+
     async fn uid(&self, name: &str) -> Result<String, ClusterError> {
         let node = self.api.get_metadata(name).await.map_err(ClusterError::request("get this host's Node"))?;
         Ok(node.metadata.uid.unwrap_or_default())

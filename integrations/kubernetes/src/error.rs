@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use meshwork_identity::{InvitationError, SecretError};
-use meshwork_kubernetes::{Server, ServerError};
+use meshwork_kubernetes::{ListError, Server, ServerError};
 
 use crate::secret::SECRET;
 
@@ -28,6 +28,40 @@ pub(crate) enum ClusterError {
         /// The client's error.
         source: Box<kube::Error>,
     },
+    /// A list request failed.
+    #[error("API server request to list {what} failed: {source}; it will be retried")]
+    List {
+        /// The objects.
+        what: &'static str,
+        /// The client's error.
+        source: ListError,
+    },
+    /// The API server refused to take back an object's contents.
+    #[error(
+        "cannot restore the {kind} {name}, so new nodes cannot join: {source}; apply the manifest again, and the nodes fill it"
+    )]
+    Restore {
+        /// The object's kind.
+        kind: String,
+        /// Its name.
+        name: &'static str,
+        /// The client's error.
+        source: Box<kube::Error>,
+    },
+    /// An object is empty although the cluster has a mesh.
+    #[error(
+        "cannot start a new mesh: {object} is empty, but the cluster has a mesh on {nodes}; start or restart a meshwork pod \
+         there to restore it, or delete those Nodes if they are gone"
+    )]
+    MeshExists {
+        /// The object's kind and name.
+        object: &'static str,
+        /// Some of the mesh's Nodes.
+        nodes: String,
+    },
+    /// The host still runs the daemon of another cluster.
+    #[error("cannot start: this host still runs the meshd of the cluster with UID {0}; stop it, or reboot the host")]
+    OtherCluster(String),
     /// The Secret contains an invalid mesh secret.
     #[error("Secret {SECRET}: {0}; check its keys `secret` and `accepted`")]
     Secret(SecretError),
@@ -85,7 +119,7 @@ impl ClusterError {
 
     /// Whether the API server is unavailable, as opposed to refusing the request.
     pub(crate) fn is_outage(&self) -> bool {
-        let Self::Server { source, .. } = self else { return false };
+        let (Self::Server { source, .. } | Self::Restore { source, .. }) = self else { return false };
         match &**source {
             kube::Error::Api(status) => status.code == 429 || status.code >= 500,
             other => matches!(other, kube::Error::Service(_) | kube::Error::HyperError(_)),

@@ -71,6 +71,10 @@ pub(crate) struct CniDirectories {
     /// CNI network configuration directory
     #[arg(long, env = "MESH_CLUSTER_NETWORKS", value_name = "DIRECTORY", default_value = "/etc/cni/net.d")]
     pub(crate) networks: PathBuf,
+
+    /// Directory with the standard CNI plugins to install if the host lacks them
+    #[arg(long, value_name = "DIRECTORY", default_value = "/opt/meshwork/cni")]
+    pub(crate) standard_plugins: PathBuf,
 }
 
 #[derive(Debug, Args)]
@@ -142,6 +146,10 @@ pub(crate) struct FollowArgs {
     /// Cache Namespace annotations here, so that pods can start after a reboot during an API server outage
     #[arg(long, env = "MESH_CLUSTER_CACHE_DIR", value_name = "DIRECTORY")]
     pub(crate) cache_dir: Option<PathBuf>,
+
+    /// Keep copies of the mesh's Secret and ConfigMaps here; `prepare` looks in object-copies in the state directory
+    #[arg(long, env = "MESH_CLUSTER_COPIES_DIR", value_name = "DIRECTORY")]
+    pub(crate) copies_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::model::{Drain, Drained};
@@ -11,6 +11,7 @@ use meshwork_kubernetes::Watch;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
+use crate::daemon_pods::{self, items};
 use crate::error::ClusterError;
 use crate::flags::LeaveArgs;
 
@@ -21,13 +22,18 @@ const DELETION_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Drains the daemon if the Node is deleted or about to be.
+/// Drains the daemon if the Node is deleted or about to be, unless it is a successor's, whose own pod will do that.
 pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), ClusterError> {
-    let own = Watch::new(Api::<Node>::all(client)).object(&args.place.node);
+    let own = Watch::new(Api::<Node>::all(client.clone())).object(&args.place.node);
     let own = own.fields(&["metadata.deletionTimestamp", "spec.taints.key"]).list_once();
+    let pods = daemon_pods::watch(Api::<Pod>::namespaced(client, &args.place.namespace));
+    let pods = pods.field_selector(&format!("spec.nodeName={}", args.place.node)).fields(&["status.containerStatuses"]);
+    let both = tokio::time::timeout(API_SERVER_TIMEOUT, async { tokio::try_join!(own, pods.list_once()) });
     // Without a response, assume that the node will return.
-    let Ok(Ok(found)) = tokio::time::timeout(API_SERVER_TIMEOUT, own).await else { return Ok(()) };
-    if found.first().is_some_and(|node| !is_being_deleted(node)) {
+    let Ok(Ok((found, pods))) = both.await else { return Ok(()) };
+    if found.first().is_some_and(|node| !is_being_deleted(node))
+        || pods.iter().filter(|pod| runs_daemon(pod)).count() > 1
+    {
         return Ok(());
     }
     let daemon = Daemon::new(&args.socket).with_timeout(DRAIN_TIMEOUT * 2);
@@ -42,8 +48,13 @@ pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), Cluste
     Ok(())
 }
 
+fn runs_daemon(pod: &Value) -> bool {
+    items(&pod["status"]["containerStatuses"])
+        .any(|status| status["name"] == "meshd" && status["state"]["running"].is_object())
+}
+
 fn is_being_deleted(node: &Value) -> bool {
-    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+    let mut taints = items(&node["spec"]["taints"]);
     node["metadata"]["deletionTimestamp"].is_string()
         || taints.any(|taint| DELETION_TAINTS.iter().any(|key| taint["key"] == *key))
 }

@@ -8,6 +8,9 @@
 //! - [`pod_network`]: agrees on the pod ranges and IP families
 //! - [`elect`]: bootstraps the IPAM ring
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
+//! - [`objects`] and [`founding`]: restore an emptied Secret or ConfigMap, and make new nodes wait for that
+//! - [`rebuilt`]: sets aside the state of another cluster
+//! - [`room`]: keeps a rollout from evicting pods
 //! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
 //! - [`services`]: exports and imports Services
 //! - [`overflows`]: reports objects that exceed their namespace's share of a quota
@@ -18,18 +21,23 @@
 
 mod annotations;
 mod cni;
+mod daemon_pods;
 mod elect;
 mod error;
 mod files;
 mod flags;
+mod founding;
 mod leave;
 mod link_socket;
 mod migration;
 mod network;
+mod objects;
 mod overflows;
 mod pod_network;
 mod prepare;
+mod rebuilt;
 mod reconcile;
+mod room;
 mod secret;
 mod services;
 mod token;

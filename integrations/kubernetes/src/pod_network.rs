@@ -31,7 +31,7 @@ const LOCAL_COPY: &str = "pod-network.json";
 const DATABASE: &str = "meshwork.redb";
 
 /// The ConfigMap with the daemon's environment.
-const SETTINGS: &str = "meshwork";
+pub(crate) const SETTINGS: &str = "meshwork";
 
 /// Bounds memory use in large clusters.
 const NODES_PER_PAGE: u32 = 100;

@@ -3,10 +3,10 @@
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Namespace, Node, Secret as SecretObject, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret as SecretObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
@@ -19,11 +19,13 @@ use meshwork_pod_network::Family;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
+use crate::cni::standard;
+use crate::elect::RING;
 use crate::error::{ClusterError, has_code};
 use crate::files::{PRIVATE, PROGRAM, PUBLIC, put, remove};
 use crate::flags::{AccessMode, NodeArgs, PrepareArgs};
 use crate::secret::{self, Secrets};
-use crate::{network, pod_network};
+use crate::{founding, network, objects, pod_network, rebuilt};
 
 /// File name of the primary secret.
 const USED: &str = "secret";
@@ -37,6 +39,9 @@ pub(crate) const CACHED_REVISION: &str = "cached-settings";
 /// How long the API server is tried before cached settings are used. After a boot, kube-proxy has to start first.
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a new node waits for others to restore an emptied object. Its error then shows in the pod's status.
+const RESTORATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// API server ports that `meshd` exempts from node encryption by default.
 const USUAL_API_PORTS: [u16; 3] = [443, 6443, 8443];
@@ -122,6 +127,7 @@ pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Resu
     put(&path, serde_json::json!(access).to_string().as_bytes(), PUBLIC)?;
     let plugin = fs::read(&args.plugin).map_err(|source| ClusterError::File { path: args.plugin.clone(), source })?;
     put(&args.runtime.plugins.join(network::PLUGIN), &plugin, PROGRAM)?;
+    standard::install(&args.runtime.standard_plugins, &args.runtime.plugins)?;
     tracing::info!(node = %args.place.node, "wrote the meshd settings and installed the CNI plugin");
     Ok(())
 }
@@ -137,8 +143,8 @@ async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<Prepare
     let is_usable =
         |cached: &Prepared| cached.node == args.place.node && cached.secret_files.iter().all(|file| file.exists());
     let prepared = match cached.filter(is_usable) {
-        None => fetch(connection.client.clone(), args).await?,
-        Some(cached) => match timeout(API_SERVER_TIMEOUT, fetch_with_retries(&connection.client, args)).await {
+        None => fetch(connection.client.clone(), args, &cache).await?,
+        Some(cached) => match timeout(API_SERVER_TIMEOUT, fetch_with_retries(&connection.client, args, &cache)).await {
             Ok(prepared) => prepared?,
             Err(_) => {
                 tracing::warn!("the API server is unavailable; using cached settings");
@@ -154,9 +160,9 @@ async fn settings(connection: &Connection, args: &PrepareArgs) -> Result<Prepare
     Ok(prepared)
 }
 
-async fn fetch_with_retries(client: &Client, args: &PrepareArgs) -> Result<Prepared, ClusterError> {
+async fn fetch_with_retries(client: &Client, args: &PrepareArgs, cache: &DiskCache) -> Result<Prepared, ClusterError> {
     loop {
-        match fetch(client.clone(), args).await {
+        match fetch(client.clone(), args, cache).await {
             Err(error) if error.is_outage() => sleep(RETRY_INTERVAL).await,
             result => return result,
         }
@@ -164,11 +170,16 @@ async fn fetch_with_retries(client: &Client, args: &PrepareArgs) -> Result<Prepa
 }
 
 /// Reads the settings from the cluster and writes the secret files.
-async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterError> {
-    let place = &args.place;
+async fn fetch(client: Client, args: &PrepareArgs, cache: &DiskCache) -> Result<Prepared, ClusterError> {
+    let (place, cluster_uid) = (&args.place, cluster_uid(client.clone()).await?);
+    rebuilt::adopt(&args.state_dir, &cache.path(), &args.settings.with_file_name("meshd.sock"), &cluster_uid)?;
+    objects::restore_for_start(&client, &place.namespace, &args.state_dir).await?;
+    if !args.state_dir.join(USED).exists() {
+        founding::disclaim(&client, &place.node).await?;
+        wait_for_restoration(&client, place).await?;
+    }
     let secrets = secret::of_cluster(client.clone(), &place.namespace, &args.state_dir.join(USED)).await?;
     let revision = revision(&client, place).await?;
-    let cluster_uid = cluster_uid(client.clone()).await?;
     let service_range = service_ranges(client.clone()).await?;
     let (invitation, joined) = match &secrets.granted {
         None => (secrets.invitation.clone(), secrets.invitation.clone().map(Joined::from)),
@@ -199,6 +210,33 @@ async fn fetch(client: Client, args: &PrepareArgs) -> Result<Prepared, ClusterEr
     let text = toml::to_string(&settings).map_err(|error| ClusterError::Entry(error.to_string()))?;
     let (node, secret_files) = (settings.nickname, settings.secret_file);
     Ok(Prepared { node, revision, secret_files, settings: text, restricts_namespaces: network.restricts_namespaces })
+}
+
+/// Returns once the objects that a node without state needs are filled, or if the cluster has no mesh.
+async fn wait_for_restoration(client: &Client, place: &NodeArgs) -> Result<(), ClusterError> {
+    let (started_at, mut pause) = (Instant::now(), RETRY_INTERVAL);
+    while empty_object(client, &place.namespace).await?.is_some() {
+        let members = founding::members(client, place).await?;
+        let Some(object) = empty_object(client, &place.namespace).await?.filter(|_| !members.is_empty()) else { break };
+        if started_at.elapsed() >= RESTORATION_TIMEOUT {
+            return Err(founding::refusal(object, &members));
+        }
+        // Each round lists all Nodes.
+        sleep(pause).await;
+        pause *= 2;
+    }
+    Ok(())
+}
+
+async fn empty_object(client: &Client, namespace: &str) -> Result<Option<&'static str>, ClusterError> {
+    let found = Api::<SecretObject>::namespaced(client.clone(), namespace).get_opt(secret::SECRET).await;
+    let data = found.map_err(ClusterError::request("get Secret meshwork"))?.and_then(|found| found.data);
+    if data.is_none_or(|data| !data.contains_key(secret::USED)) {
+        return Ok(Some("the Secret meshwork"));
+    }
+    let ring = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(RING).await;
+    let data = ring.map_err(ClusterError::request("get ConfigMap meshwork-ring"))?.and_then(|ring| ring.data);
+    Ok(data.is_none_or(|data| data.is_empty()).then_some("the ConfigMap meshwork-ring"))
 }
 
 /// Changes when the Secret is edited or the Node is recreated.

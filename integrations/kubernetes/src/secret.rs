@@ -17,7 +17,7 @@ use meshwork_identity::{Invitation, KeyId, Secret, SecretError};
 use crate::error::{ClusterError, has_code};
 use crate::token;
 
-/// The manifest creates this Secret empty. Permission to create Secrets here would allow creating node bootstrap tokens.
+/// The manifest creates this Secret empty. Permission to create any Secret here would allow creating node bootstrap tokens.
 pub(crate) const SECRET: &str = "meshwork";
 
 /// Key of the primary secret: 64 hex digits.

@@ -20,7 +20,7 @@ use crate::secret::{JOIN, REPLACED, USED};
 const CLAIM: &str = "join-claim";
 
 /// Key of the [`JoinSettings`], as JSON.
-const SETTINGS: &str = "join-settings";
+pub(crate) const SETTINGS: &str = "join-settings";
 
 /// Key of the other clusters' secrets, as JSON.
 pub(crate) const CLUSTER_SECRETS: &str = "cluster-secrets";

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::cni::standard;
 use crate::error::ClusterError;
 use crate::files::remove;
 use crate::flags::UninstallArgs;
@@ -13,6 +14,7 @@ use crate::network::{PLUGIN, withdraw};
 pub(crate) async fn uninstall(args: &UninstallArgs) -> Result<(), ClusterError> {
     withdraw(&args.runtime)?;
     remove(&args.runtime.plugins.join(PLUGIN))?;
+    standard::uninstall(&args.runtime.plugins)?;
     for folder in [&args.state_dir, &args.run_dir] {
         empty(folder)?;
     }

@@ -34,7 +34,9 @@ use self::directory::Directory;
 use self::ledger::{Ledger, is_replica};
 use self::reserved::Reserved;
 use crate::flags::{ACCESS_VARIABLE, FollowArgs};
+use crate::objects::keeper::{self, Observed};
 use crate::overflows::Overflows;
+use crate::room::usage::{self, Usage};
 
 const POD_FIELDS: &[&str] = &[
     "metadata.uid",
@@ -97,14 +99,23 @@ pub(crate) fn access_warning(socket: &Path) -> Option<String> {
     })
 }
 
-/// Never returns. `fault` receives the reason why the files cannot be written.
+/// What this module reports, and what other tasks need from its watches.
+#[derive(Default)]
+pub(crate) struct Outputs {
+    /// Why the files cannot be written.
+    pub(crate) fault: watch::Sender<Option<String>>,
+    pub(crate) overflows: Overflows,
+    pub(crate) ledger: watch::Sender<Observed>,
+    pub(crate) usage: watch::Sender<Usage>,
+}
+
+/// Never returns.
 pub(crate) async fn run(
     connection: &Connection,
     monitor: &Monitor,
     args: &FollowArgs,
     daemon: Daemon,
-    fault: watch::Sender<Option<String>>,
-    overflows: Overflows,
+    Outputs { fault, overflows, ledger: observed, usage }: Outputs,
 ) {
     let (client, root) = (&connection.client, annotations::directory(&args.socket));
     let [owner_files, namespace_files, pod_files, name_files, kept_files] =
@@ -117,14 +128,24 @@ pub(crate) async fn run(
     let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
     let all = Watch::new(Api::<Namespace>::all(client.clone())).fields(&["metadata.annotations"]);
     namespaces.add(all, Churn::Low, |event| shared.on_namespace(event));
-    let pods = Watch::new(Api::<Pod>::all(client.clone())).fields(POD_FIELDS).monitored(monitor);
+    let pods = Watch::new(Api::<Pod>::all(client.clone()))
+        .fields(&[POD_FIELDS, usage::POD_FIELDS].concat())
+        .monitored(monitor);
     let pods = pods.field_selector(&format!("spec.nodeName={}", args.place.node));
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), &args.place.namespace);
-    let ledger = Watch::new(config_maps.clone()).fields(&["data"]).object(KEPT_ADDRESSES).monitored(monitor);
+    let ledger = Watch::new(config_maps.clone()).fields(keeper::FIELDS).object(KEPT_ADDRESSES).monitored(monitor);
+    let on_pod = |event: WatchEvent<Value>| {
+        usage.send_modify(|usage| usage.apply(&event, &args.place.namespace));
+        shared.on_pod(event)
+    };
+    let on_ledger = |event: WatchEvent<Value>| {
+        Observed::update(&observed, &event);
+        shared.on_ledger(event)
+    };
     tokio::select! {
         () = namespaces.run() => {}
-        () = pods.run(|event: WatchEvent<Value>| shared.on_pod(event)) => {}
-        () = ledger.run(|event: WatchEvent<Value>| shared.on_ledger(event)) => {}
+        () = pods.run(on_pod) => {}
+        () = ledger.run(on_ledger) => {}
         () = write_files(&shared, fault) => {}
         () = kept::assign(&shared, &config_maps) => {}
         () = kept::reserve(&shared, daemon.clone()) => {}

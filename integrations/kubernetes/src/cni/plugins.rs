@@ -1,4 +1,4 @@
-//! Finds the standard plugins to chain, and the CNI versions that they support.
+//! Finds the standard plugins to chain, and the CNI versions that they and other software's plugins support.
 //!
 //! A runtime picks the highest of `cniVersions` that it knows, without asking the plugins. Offering a version that one of them
 //! lacks would therefore fail every pod.
@@ -34,7 +34,7 @@ const NO_PORTMAP: &str = "hostPort has no effect because the CNI plugin portmap 
 
 /// The installed plugins by name; `None` before the first scan.
 #[derive(Default)]
-pub(crate) struct Plugins(Option<BTreeMap<&'static str, Plugin>>);
+pub(crate) struct Plugins(Option<BTreeMap<String, Plugin>>);
 
 struct Plugin {
     /// Inode, size and change time, to notice a replacement.
@@ -45,10 +45,10 @@ struct Plugin {
 }
 
 impl Plugins {
-    /// Queries the plugins that are new or changed. Call it on a blocking thread of the runtime.
-    pub(crate) fn scan(&mut self, directory: &Path) {
+    /// Queries the standard plugins and `others` if they are new or changed. Call it on a blocking thread of the runtime.
+    pub(crate) fn scan(&mut self, directory: &Path, others: &[&str]) {
         let mut before = self.0.take().unwrap_or_default();
-        let find = |(name, _)| {
+        let find = |name: &str| {
             let path = directory.join(name);
             let metadata = path.metadata().ok().filter(|file| file.is_file() && file.mode() & 0o111 != 0)?;
             let file = (metadata.ino(), metadata.size(), metadata.ctime());
@@ -56,7 +56,7 @@ impl Plugins {
             let is_retry = known.is_some();
             if let Some(known) = known.filter(|plugin| plugin.failed_at.is_none_or(|at| at.elapsed() < RETRY_INTERVAL))
             {
-                return Some((name, known));
+                return Some((name.to_owned(), known));
             }
             let versions = Handle::current().block_on(query(&path));
             if let Err(error) = &versions
@@ -65,9 +65,12 @@ impl Plugins {
                 tracing::warn!(%error, plugin = name, "cannot query the plugin's CNI versions; assuming {BASELINE} and retrying");
             }
             let failed_at = versions.is_err().then(Instant::now);
-            Some((name, Plugin { file, failed_at, versions: versions.unwrap_or_else(|_| vec![BASELINE.to_owned()]) }))
+            Some((
+                name.to_owned(),
+                Plugin { file, failed_at, versions: versions.unwrap_or_else(|_| vec![BASELINE.to_owned()]) },
+            ))
         };
-        self.0 = Some(CHAINED.into_iter().filter_map(find).collect());
+        self.0 = Some(CHAINED.iter().map(|(name, _)| *name).chain(others.iter().copied()).filter_map(find).collect());
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
@@ -78,12 +81,12 @@ impl Plugins {
     pub(crate) fn warning(&self) -> Option<String> {
         let is_outdated = |plugin: &Plugin| !plugin.versions.iter().any(|version| version == WITH_STATUS_AND_GC);
         let outdated: Vec<&str> =
-            self.0.as_ref()?.iter().filter(|(_, plugin)| is_outdated(plugin)).map(|(name, _)| *name).collect();
+            self.0.as_ref()?.iter().filter(|(_, plugin)| is_outdated(plugin)).map(|(name, _)| name.as_str()).collect();
         let mut warnings = Vec::from_iter((!self.has("portmap")).then(|| NO_PORTMAP.to_owned()));
         if !outdated.is_empty() {
             warnings.push(format!(
                 "the runtime cannot call CNI STATUS and GC because version {WITH_STATUS_AND_GC} is not offered by {}; \
-                 upgrade the node's standard CNI plugins",
+                 upgrade that in the node's CNI plugin directory",
                 outdated.join(" and ")
             ));
         }
@@ -132,7 +135,7 @@ mod tests {
         ] {
             let script = format!("#!/bin/sh\necho '{}'", json!({ "supportedVersions": supported }));
             put(&directory.path().join(name), script.as_bytes(), PROGRAM).unwrap();
-            plugins.scan(directory.path());
+            plugins.scan(directory.path(), &[]);
             let mut list = json!({});
             plugins.set_versions(&mut list);
             assert_eq!(list, json!({ "cniVersion": fallback, "cniVersions": offered }));

@@ -32,7 +32,7 @@ pub(crate) fn main_plugin_type(path: &Path) -> Option<String> {
 }
 
 /// Null if the file is unreadable or invalid.
-fn read(path: &Path) -> Value {
+pub(crate) fn read(path: &Path) -> Value {
     let file = File::open(path).ok();
     file.and_then(|file| serde_json::from_reader(BufReader::new(file.take(MAX_CONFIG_BYTES))).ok()).unwrap_or_default()
 }

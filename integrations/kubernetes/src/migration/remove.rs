@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use ipnet::IpNet;
@@ -138,10 +139,20 @@ fn remove_flannel_tables() -> Result<(), ClusterError> {
     Ok(())
 }
 
+const SET_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const SET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 fn remove_weave_sets() -> Result<(), ClusterError> {
     let mut sets = netlink::ip_sets()?;
     sets.retain(|name| name.starts_with("weave-") || name == "weaver-no-masq-local");
-    netlink::delete_ip_sets(&sets)?;
+    // With iptables-nft, a deleted rule releases its sets a moment later.
+    let deadline = Instant::now() + SET_RELEASE_TIMEOUT;
+    while let Err(error) = netlink::delete_ip_sets(&sets) {
+        if Instant::now() >= deadline {
+            return Err(error.into());
+        }
+        std::thread::sleep(SET_RETRY_INTERVAL);
+    }
     Ok(sets.iter().try_for_each(|name| report("IP set", name))?)
 }
 

@@ -12,8 +12,9 @@ use meshwork_kubernetes::{Monitor, Watch, WatchEvent};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-const TYPE: &str = "NetworkUnavailable";
-const NOT_READY: &str = "MeshworkIsNotReady";
+pub(crate) const TYPE: &str = "NetworkUnavailable";
+pub(crate) const READY: &str = "MeshworkIsReady";
+pub(crate) const NOT_READY: &str = "MeshworkIsNotReady";
 
 /// Limits the requests if they fail, or if another controller keeps reverting the condition.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,7 +52,7 @@ impl NodeCondition {
     }
 
     pub(super) async fn reconcile(&mut self, ready: bool, message: &str) {
-        self.write(ready, if ready { "MeshworkIsReady" } else { NOT_READY }, message).await;
+        self.write(ready, if ready { READY } else { NOT_READY }, message).await;
     }
 
     /// Clears the condition if Meshwork set it. flannel and Weave Net clear it only when they start.

@@ -25,6 +25,15 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTDATED_SETTINGS: &str =
     "meshd started with cached settings, and the Secret or the Node has changed since; delete this node's meshwork pod";
 
+/// What the other tasks report.
+pub(super) struct Sources {
+    pub(super) faults: Vec<watch::Receiver<Option<String>>>,
+    /// Why the pod must turn unready.
+    pub(super) making_way: watch::Receiver<Option<String>>,
+    pub(super) secrets: watch::Receiver<Findings>,
+    pub(super) overflows: Overflows,
+}
+
 /// Never returns.
 pub(super) async fn report(
     client: Client,
@@ -32,11 +41,11 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    (faults, secrets, overflows): ([watch::Receiver<Option<String>>; 2], watch::Receiver<Findings>, Overflows),
+    Sources { faults, making_way, secrets, overflows }: Sources,
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
-    let admission = super::admission::warning(client.clone());
+    let admission = super::admission::warning(client.clone(), place.namespace.clone());
     let (mut outdated, mut has_reported) = (None, false);
     loop {
         if outdated.is_none() && monitor.is_connected() {
@@ -46,6 +55,10 @@ pub(super) async fn report(
         // The init container of a replacement pod removes the marker.
         if outdated == Some(true) && marker.exists() {
             health.faults.push(OUTDATED_SETTINGS.to_owned());
+            health.blocks_rollout = true;
+        }
+        if let Some(reason) = making_way.borrow().clone() {
+            health.faults.push(reason);
             health.blocks_rollout = true;
         }
         health.faults.extend(faults.iter().filter_map(|fault| fault.borrow().clone()));

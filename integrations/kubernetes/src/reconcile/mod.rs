@@ -9,14 +9,16 @@
 //! - [`nodes`]: selects dial targets and peers to remove
 //! - [`report`]: publishes the daemon's status as that condition and as events
 //! - [`rotation`]: stores rotated secrets in the Secret
+//! - [`settings`]: reports a daemon with outdated settings
 //! - [`stored_secrets`]: decides what the Secret must contain
 
 mod admission;
-mod condition;
+pub(crate) mod condition;
 mod health;
 mod nodes;
 mod report;
 mod rotation;
+mod settings;
 mod stored_secrets;
 
 use std::ops::ControlFlow;
@@ -38,15 +40,17 @@ use tokio::time::timeout;
 
 use self::nodes::{Nodes, RemovalSchedule};
 use self::report::Reporter;
+use self::settings::{SettingsCheck, seconds_since_boot};
 use self::stored_secrets::Findings;
 use crate::annotations;
-use crate::cni::Plugins;
 use crate::error::ClusterError;
 use crate::flags::FollowArgs;
 use crate::migration::gate::{Gate, Mode};
-use crate::network;
+use crate::network::{self, Installer};
+use crate::objects::Object;
+use crate::objects::keeper::{DaemonState, Keeper};
 use crate::overflows::{Overflows, Source};
-use crate::services;
+use crate::{room, services};
 
 /// Interval between passes. A Node change triggers one immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -96,11 +100,31 @@ impl NodeCache {
 }
 
 pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowArgs) -> Result<(), ClusterError> {
-    let ((fault, latest_fault), overflows) = (watch::channel(None), Overflows::default());
-    let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
+    let (client, daemon) = (&connection.client, Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT));
+    let [secret, ring, addresses] =
+        [Object::Secret, Object::Ring, Object::Addresses].map(|object| Keeper::new(object, client, &monitor, &args));
+    secret.watch();
+    ring.watch();
+    let outputs = annotations::Outputs { ledger: addresses.observed.clone(), ..Default::default() };
+    let (state, findings, making_way): (watch::Sender<DaemonState>, watch::Sender<Findings>, watch::Sender<_>) =
+        Default::default();
+    let sources = health::Sources {
+        faults: [&outputs.fault, &secret.fault, &ring.fault, &addresses.fault].map(watch::Sender::subscribe).into(),
+        making_way: making_way.subscribe(),
+        secrets: findings.subscribe(),
+        overflows: outputs.overflows.clone(),
+    };
+    let (namespace, observed) = (args.place.namespace.clone(), secret.observed.subscribe());
+    let rotations = rotation::follow(client.clone(), namespace, daemon.clone(), state.subscribe(), observed, findings);
+    meshwork_supervisor::spawn("Secret updater", rotations);
+    for keeper in [secret, ring, addresses] {
+        meshwork_supervisor::spawn("mesh object keeper", keeper.run(state.subscribe()));
+    }
+    let room = room::run(client.clone(), monitor.clone(), args.place.clone(), outputs.usage.subscribe(), making_way);
+    meshwork_supervisor::spawn("full node label", room);
     tokio::select! {
-        result = follow(connection.client.clone(), monitor.clone(), args.clone(), latest_fault, overflows.clone()) => result,
-        () = annotations::run(&connection, &monitor, &args, daemon, fault, overflows) => {
+        result = follow(client.clone(), monitor.clone(), args.clone(), state, sources) => result,
+        () = annotations::run(&connection, &monitor, &args, daemon, outputs) => {
             Err(std::io::Error::other("the annotation watches stopped").into())
         }
     }
@@ -110,8 +134,8 @@ async fn follow(
     client: Client,
     monitor: Monitor,
     args: FollowArgs,
-    annotation_fault: watch::Receiver<Option<String>>,
-    overflows: Overflows,
+    state: watch::Sender<DaemonState>,
+    mut sources: health::Sources,
 ) -> Result<(), ClusterError> {
     let (known, nodes) = (NodeCache::default(), Api::<Node>::all(client.clone()));
     let (listener, demand) = (known.clone(), Demand::default());
@@ -119,8 +143,9 @@ async fn follow(
     meshwork_supervisor::spawn("Node watch", watch.run_on_demand(demand.clone(), move |event| listener.apply(event)));
     let is_migrating = !args.migrate_from.is_empty();
     let gate = if is_migrating { Gate::watch(client.clone(), &monitor, &args.place.node) } else { Gate::default() };
-    let (cni_fault, latest_cni_fault) = watch::channel(None);
-    let (findings, latest_findings) = watch::channel(Findings::default());
+    let settings = SettingsCheck::watch(client.clone(), &monitor, &args.place.namespace, &args.socket);
+    let ([cni_fault, settings_fault], overflows) = (<[watch::Sender<_>; 2]>::default(), sources.overflows.clone());
+    sources.faults.extend([cni_fault.subscribe(), settings_fault.subscribe()]);
     meshwork_supervisor::spawn(
         "health report",
         health::report(
@@ -129,17 +154,13 @@ async fn follow(
             args.place.clone(),
             args.runtime.clone(),
             args.socket.clone(),
-            ([latest_cni_fault, annotation_fault], latest_findings, overflows.clone()),
+            sources,
             gate.clone(),
         ),
     );
     let (mut terminated, mut reporter) =
         (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
-    let (key_ids, latest_key_ids) = watch::channel(Vec::new());
-    let rotations =
-        rotation::follow(client.clone(), args.place.namespace.clone(), daemon.clone(), latest_key_ids, findings);
-    meshwork_supervisor::spawn("Secret updater", rotations);
     let events = overflows.clone().publish(client.clone(), args.place.node.clone(), daemon.clone());
     meshwork_supervisor::spawn("overflow events", events);
     meshwork_supervisor::spawn(
@@ -153,9 +174,11 @@ async fn follow(
         isolated_passes: 0,
         demand,
         refreshed_at: Instant::now(),
-        plugins: Plugins::default(),
+        installer: Installer::default(),
         cni_fault,
-        key_ids,
+        settings,
+        settings_fault,
+        state,
         overflows,
         gate,
         mode: Mode::Unknown,
@@ -184,7 +207,7 @@ async fn follow(
         // After a timeout, the next pass retries.
         let _ = timeout(API_SERVER_TIMEOUT, async {
             match reconciler.mode {
-                Mode::Normal | Mode::Override => reporter.report(status, reconciler.plugins.warning()).await,
+                Mode::Normal | Mode::Override => reporter.report(status, reconciler.installer.plugins.warning()).await,
                 // A node on the old network stays schedulable whatever the state of meshd.
                 Mode::Withhold => reporter.withdraw().await,
                 Mode::Unknown => {}
@@ -246,11 +269,12 @@ struct Reconciler {
     /// The Nodes whose addresses are needed.
     demand: Demand,
     refreshed_at: Instant,
-    plugins: Plugins,
-    /// Why the CNI configuration could not be written.
+    installer: Installer,
+    /// Why the CNI configuration could not be written, or cannot work.
     cni_fault: watch::Sender<Option<String>>,
-    /// The IDs of the daemon's secrets, which every rotation changes.
-    key_ids: watch::Sender<Vec<String>>,
+    settings: SettingsCheck,
+    settings_fault: watch::Sender<Option<String>>,
+    state: watch::Sender<DaemonState>,
     overflows: Overflows,
     gate: Gate,
     /// The verdict of `gate` in the last pass.
@@ -267,13 +291,16 @@ impl Reconciler {
         {
             tracing::error!("cannot remove the CNI configuration {error}; make the directory writable");
         }
+        let asked_at_s = seconds_since_boot();
         let StatusReport { status, key_ids, overflows, .. } = match self.daemon.get("/v1/status") {
             Ok(report) => report,
             Err(error) => return PassResult { status: Err(error), gone: Vec::new(), quarantined: Vec::new() },
         };
         self.overflows.set(Source::Daemon, overflows);
-        if *self.key_ids.borrow() != key_ids {
-            self.key_ids.send_replace(key_ids);
+        self.settings_fault.send_replace(asked_at_s.and_then(|at| self.settings.fault(at, status.uptime_s)));
+        let state = DaemonState { is_ready: status.ready, key_ids };
+        if *self.state.borrow() != state {
+            self.state.send_replace(state);
         }
         let (mut gone, mut quarantined) = (Vec::new(), Vec::new());
         if let Some(nodes) = nodes {
@@ -295,9 +322,7 @@ impl Reconciler {
     }
 
     fn install_cni_config(&mut self) {
-        self.plugins.scan(&self.args.runtime.plugins);
-        let installed =
-            network::install(&self.args.runtime, &self.args.socket, &self.plugins, self.mode == Mode::Override);
+        let installed = self.installer.install(&self.args.runtime, &self.args.socket, self.mode == Mode::Override);
         if matches!(installed, Ok(true)) {
             tracing::info!("installed the CNI configuration");
         }
@@ -306,6 +331,7 @@ impl Reconciler {
                 "cannot write the CNI configuration {error}; make the directory writable, or correct the chart's cni.confDir"
             )
         });
+        let fault = fault.or_else(|| self.installer.fault(&self.args.runtime));
         if self.cni_fault.send_replace(fault.clone()) != fault
             && let Some(fault) = fault
         {

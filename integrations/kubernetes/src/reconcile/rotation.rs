@@ -16,20 +16,22 @@ use tokio::time::{sleep, timeout};
 use super::stored_secrets::{Findings, Tracker, key_id};
 use super::{API_SERVER_TIMEOUT, POLL_INTERVAL};
 use crate::error::ClusterError;
+use crate::objects::keeper::{DaemonState, Observed};
 use crate::secret::{SECRET, replace};
 
-/// The pause between two readings of the Secret doubles up to this, because nodes may not watch it.
+/// The pause between two readings of the Secret doubles up to this. They cover what a watch misses.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// The limit while something is reported, so that the report ends soon after its cause.
 const MAX_PAUSE_WITH_FINDINGS: Duration = Duration::from_secs(60);
 
-/// Never returns. Reads the Secret when the daemon's `key_ids` first arrive or change, and then at growing intervals.
+/// Never returns. Reads the Secret when it or the daemon's state changes, and then at growing intervals.
 pub(super) async fn follow(
     client: Client,
     namespace: String,
     daemon: Daemon,
-    mut key_ids: watch::Receiver<Vec<String>>,
+    mut state: watch::Receiver<DaemonState>,
+    mut observed: watch::Receiver<Observed>,
     findings: watch::Sender<Findings>,
 ) {
     let (secrets, mut tracker) = (Api::<SecretObject>::namespaced(client, &namespace), Tracker::default());
@@ -37,7 +39,8 @@ pub(super) async fn follow(
     loop {
         let limit = if *findings.borrow() == Findings::default() { MAX_PAUSE } else { MAX_PAUSE_WITH_FINDINGS };
         pause = tokio::select! {
-            Ok(()) = key_ids.changed() => POLL_INTERVAL,
+            Ok(()) = state.changed() => POLL_INTERVAL,
+            Ok(()) = observed.changed() => MAX_PAUSE,
             () = sleep(pause.min(limit)) => (pause * 2).min(limit),
         };
         let daemon = daemon.clone();

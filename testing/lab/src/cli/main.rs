@@ -1,9 +1,23 @@
 //! The `meshlab` command line.
 
+mod cluster;
 mod commands;
 mod daemon;
 mod list;
 mod rootless;
+
+#[allow(dead_code, clippy::unwrap_used, reason = "shared with the tests")]
+#[path = "../../tests/fixtures/groups.rs"]
+mod groups;
+#[allow(dead_code, clippy::unwrap_used, reason = "shared with the tests")]
+#[path = "../../tests/fixtures/cluster/mod.rs"]
+mod kubernetes;
+#[allow(dead_code, clippy::unwrap_used, reason = "shared with the tests")]
+#[path = "../../tests/fixtures/server.rs"]
+mod server;
+#[allow(dead_code, clippy::unwrap_used, reason = "shared with the tests")]
+#[path = "../../tests/fixtures/tools.rs"]
+mod tools;
 
 use std::env;
 use std::ffi::OsString;
@@ -65,6 +79,9 @@ enum Command {
         #[command(flatten)]
         lab: LabArg,
     },
+    /// Run a Kubernetes cluster.
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     /// Remove a lab, including leftovers from an interrupted run.
     Down(LabArg),
     /// Run a command on a host or in a pod.
@@ -229,6 +246,9 @@ enum Command {
     /// Keep the rootless namespaces alive (internal).
     #[command(hide = true, name = rootless::KEEP)]
     KeepNamespaces,
+    /// Relay connections to a cluster's API server (internal).
+    #[command(hide = true, name = cluster::RELAY)]
+    Relay { server: std::net::SocketAddr },
     /// Emulate a link between two TAP devices (internal).
     #[command(hide = true)]
     Wire { near: String, far: String, conditions: PathBuf },
@@ -270,7 +290,7 @@ enum Command {
 }
 
 #[derive(Args)]
-struct LabArg {
+pub(crate) struct LabArg {
     /// Name of the lab.
     #[arg(long = "name", value_name = "LAB", default_value = "lab")]
     lab: String,
@@ -328,6 +348,10 @@ fn dispatch(rootless: bool, subcommand: Command) -> Result<ExitCode> {
             bench::obtain(&cache);
             Ok(ExitCode::SUCCESS)
         }
+        Command::Relay { server } => cluster::relay(server),
+        Command::Cluster(_) if rootless::is_wanted(rootless)? => {
+            anyhow::bail!("cannot start kubelets in a user namespace; run it as root")
+        }
         _ if rootless::is_wanted(rootless)? => match rootless::enter()? {},
         subcommand => {
             let outcome = run(subcommand);
@@ -343,6 +367,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         Command::Up { hosts, nat, symmetric_nat, cloud, lab } => {
             commands::up(hosts, &lab.lab, &[(&nat, Nat::PortRestricted), (&symmetric_nat, Nat::Symmetric)], &cloud)
         }
+        Command::Cluster(command) => cluster::up(command),
         Command::Down(lab) => done(cleanup::clear(&LabName::new(&lab.lab)?)),
         Command::Exec { host, lab, command } => commands::exec(&lab.lab, &host, &command),
         Command::Pod { host, name, lab } => commands::pod(&lab.lab, &host, name),
@@ -381,7 +406,9 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         Command::BenchFlows(options) => Ok(exit_code(bench::flows::run(&options)?)),
         Command::BenchLoad(options) => done(bench::load::run(&options)),
         // The caller handles these.
-        Command::KeepNamespaces | Command::Wire { .. } | Command::Baselines { .. } => Ok(ExitCode::FAILURE),
+        Command::KeepNamespaces | Command::Relay { .. } | Command::Wire { .. } | Command::Baselines { .. } => {
+            Ok(ExitCode::FAILURE)
+        }
     }
 }
 

@@ -7,6 +7,8 @@
 mod groups;
 #[path = "../fixtures/joiner.rs"]
 mod joiner;
+#[path = "../fixtures/cluster/mod.rs"]
+mod kubernetes;
 #[path = "../fixtures/proxy.rs"]
 mod proxy;
 #[allow(dead_code, reason = "shared with other test binaries")]
@@ -26,7 +28,9 @@ mod tools;
 
 mod annotations;
 mod bgp_services;
+mod chart;
 mod credentials;
+mod cri_o;
 mod exported_services;
 mod installed;
 mod least_privilege;

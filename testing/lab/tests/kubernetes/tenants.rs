@@ -121,7 +121,7 @@ fn a_namespace_can_neither_break_nor_fill_the_ledger_of_kept_addresses() {
     cluster.start_replica("shop", "db-0", &shop, keeping());
     cluster.wait_until_kept("shop.db-0");
     let mut entries = ledger(&cluster.api);
-    assert_eq!(entries.as_object().unwrap().len(), 1, "{entries}");
+    assert!(entries.as_object().unwrap().keys().filter(|key| *key != "in-use").eq(["shop.db-0"]), "{entries}");
 
     for ordinal in 0..4096 {
         let value = format!("{} {}", Ipv4Addr::from_bits(0x0a22_0000 + ordinal), rival["uid"].as_str().unwrap());

@@ -29,6 +29,7 @@ pub(crate) fn install(cluster: &Cluster<'_>, nodes: &[Host]) {
     images::write(IMAGE, layer(&programs), &["/opt/bin/flanneld"], &archive);
     for host in nodes {
         ctr_images(host, &["import", archive.to_str().unwrap()]);
+        super::node::install_standard_plugins(host);
         for plugin in ["bridge", "host-local"] {
             fs::copy(programs.join(plugin), host.directory().join("root/opt/cni/bin").join(plugin)).unwrap();
         }

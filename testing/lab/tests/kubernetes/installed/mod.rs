@@ -2,17 +2,15 @@
 //! container runtime and kube-proxy. `make test-k8s` and `make test-long` run these tests.
 
 mod annotations;
-mod cluster;
 mod conformance;
 mod cross_cloud;
 mod delivery;
 mod diagnostics;
 mod flannel;
-mod images;
-mod kubeadm;
+mod lifecycle;
+mod meshlab;
 mod migration;
 mod multus;
-mod node;
 mod policies;
 mod resilience;
 mod services;
@@ -20,19 +18,15 @@ mod two_clusters;
 mod upgrades;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use meshwork_lab::{Lab, figure, took};
 use serde_json::{Value, json};
 
-use cluster::Cluster;
-
-/// The path of a file in `deploy/`.
-fn deployed(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(file)
-}
+use crate::kubernetes::cluster::{self, Cluster};
+use crate::kubernetes::{TIMEOUT, deployed, images, kubeadm, node};
 
 /// Run before the main manifest, so that the policy must admit the nodes' first writes too.
 const APPLY_ADMISSION_POLICY: [&str; 3] = ["apply", "-f", crate::pod_network::ADMISSION_POLICY];
@@ -162,6 +156,3 @@ fn service() -> Value {
         "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80, "targetPort": 8080 }] },
     })
 }
-
-/// Generous, because the whole cluster shares two cores.
-const TIMEOUT: Duration = Duration::from_secs(180);

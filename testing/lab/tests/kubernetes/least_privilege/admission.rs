@@ -78,6 +78,7 @@ fn forbidden() -> Vec<(&'static str, Value)> {
         ("node/h2", condition("NetworkUnavailable")),
         ("node/h1", condition("Ready")),
         ("node/h1", label.clone()),
+        ("node/h1", json!({ "metadata": { "labels": { "meshwork/full-node": "another-uid" } } })),
         ("node/h1", json!({ "metadata": { "annotations": { "planted": "yes" } } })),
         ("node/h1", json!({ "status": { "addresses": [{ "type": "InternalIP", "address": "192.0.2.9" }] } })),
         ("node/h1", json!({ "status": { "capacity": null, "allocatable": null } })),
@@ -126,6 +127,7 @@ fn a_node_writes_only_its_own_condition_and_the_keys_that_it_maintains() {
     assert!(cluster.admits(&token, "node/h1", &condition("NetworkUnavailable")));
     assert!(cluster.admits(&token, "configmap/meshwork-addresses", &json!({ "data": { "shop.db-0": "" } })));
     let manifest = format!("{DEPLOY}/meshwork.yaml");
+    only_the_opaque_secret_can_be_created(&cluster, &token);
 
     cluster.run(&["delete", "validatingadmissionpolicybinding/meshwork"]);
     for (object, patch) in forbidden() {
@@ -152,6 +154,30 @@ fn a_node_writes_only_its_own_condition_and_the_keys_that_it_maintains() {
     assert_eq!(cluster.count(POLICY_KINDS), 2);
     cluster.helm(&["uninstall", "meshwork"]);
     assert_eq!(cluster.count(POLICY_KINDS), 0);
+}
+
+fn only_the_opaque_secret_can_be_created(cluster: &Cluster<'_>, token: &str) {
+    let data = cluster.run(&["get", SECRET, "--output=jsonpath={.data}"]);
+    cluster.run(&["delete", SECRET]);
+    let create = |name: &str, kind: &str, annotations: Value| {
+        let (metadata, file) =
+            (json!({ "name": name, "annotations": annotations }), cluster.host.directory().join("secret.json"));
+        let data: Value = serde_json::from_str(&data).unwrap();
+        let object = json!({ "apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data });
+        fs::write(&file, object.to_string()).unwrap();
+        cluster.try_run(&["apply", "--server-side", "--validate=false", "--token", token, "-f", file.to_str().unwrap()])
+    };
+    let account = json!({ "kubernetes.io/service-account.name": "default" });
+    for (name, kind, annotations, refusal) in [
+        ("bootstrap-token-abcdef", "Opaque", json!({}), "forbidden"),
+        ("meshwork", "kubernetes.io/service-account-token", account, "a Meshwork node may"),
+        ("meshwork", "example.com/other", json!({}), "only an opaque Secret"),
+        ("meshwork", "Opaque", json!({ "example.com/replicate": "true" }), "may not change labels"),
+    ] {
+        let error = create(name, kind, annotations).unwrap_err();
+        assert!(error.contains(refusal), "{error}");
+    }
+    create("meshwork", "Opaque", json!({ "helm.sh/resource-policy": "keep" })).unwrap();
 }
 
 fn token_of_a_pod_on_h1(cluster: &Cluster<'_>) -> String {
@@ -252,7 +278,9 @@ fn a_cluster_without_admission_policies_can_install() {
     cluster.api.kubeconfig_in(&host.directory(), "node");
     cluster.api.apply(&json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "h1" } })).unwrap();
     let sidecar = start_sidecar(&cluster);
-    assert_no_warning(host);
+    wait_until("a warning of the role that came without the policy", || warns(host));
+    cluster.run(&["delete", "rolebinding/meshwork-restore"]);
+    wait_until("the warning to end", || !warns(host));
     drop(sidecar);
     cluster.run(&["delete", "-f", &manifest]);
     assert_eq!(cluster.count("daemonsets"), 0);
