@@ -252,6 +252,29 @@ mod tests {
     }
 
     #[test]
+    fn inherited_prefixes_briefly_outlast_a_configuration_that_lacks_them() {
+        let mut pair = Pair::introduced(5, Faults::default());
+        let [stored, late, moved]: [IpNet; 3] =
+            ["10.32.4.0/22", "10.32.8.0/22", "10.32.12.0/22"].map(|text| text.parse().unwrap());
+        let id = pair.peer_id(0);
+        let peer = &mut pair.nodes[0].machine.peers.get_mut(&id).unwrap().peer;
+        peer.prefixes = vec![stored, late, moved];
+        let peer = peer.clone();
+        take_over(&mut pair, secrets(&[7]));
+        let routed = |pair: &mut Pair| {
+            [stored, late, moved].map(|prefix| pair.nodes[0].machine.table().routes.owner(prefix.addr()).is_some())
+        };
+        for prefixes in [vec![stored], vec![stored, late]] {
+            let mut peer = peer.clone();
+            peer.prefixes = prefixes;
+            pair.nodes[0].machine.update_peers(vec![peer], &[], pair.now);
+            assert_eq!(routed(&mut pair), [true; 3]);
+        }
+        pair.run(crate::proto::peer_state::PARTIAL_PREFIXES_GRACE);
+        assert_eq!(routed(&mut pair), [true, true, false]);
+    }
+
+    #[test]
     fn a_session_under_a_secret_that_the_successor_does_not_accept_ends() {
         let mut pair = Pair::introduced(4, Faults::default());
         pair.establish();

@@ -27,6 +27,9 @@ use crate::session::Session;
 use crate::session::peer::{Endpoint, PathFeatures, Peer};
 use crate::stream;
 
+/// How long inherited prefixes outlast the first configuration of their peer. Its other blocks follow within a second.
+pub(super) const PARTIAL_PREFIXES_GRACE: Duration = Duration::from_secs(3);
+
 /// Queued packets are dropped after this long without a response.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// In a simultaneous open, an initiation younger than this may still be answered.
@@ -251,10 +254,15 @@ impl PeerState {
         self.scheduled_deadline
     }
 
-    /// Keeps the inherited prefixes until new ones are known, because a peer's identity arrives first.
+    /// Keeps the inherited prefixes until new ones are known, because a peer's identity arrives first. The first
+    /// known ones may be only those that this node has stored, so the others stay a little longer.
     pub(super) fn apply_inherited_prefixes(&mut self, peer: &mut TunnelPeer, now: Instant) {
         let is_configured = peer.prefixes.iter().any(|prefix| matches!(prefix, IpNet::V4(_)));
-        self.inherited_prefixes = self.inherited_prefixes.take().filter(|(until, _)| !is_configured && now < *until);
+        if let Some((until, inherited)) = self.inherited_prefixes.as_mut().filter(|_| is_configured) {
+            *until = (*until).min(now + PARTIAL_PREFIXES_GRACE);
+            inherited.retain(|prefix| !peer.prefixes.contains(prefix));
+        }
+        self.inherited_prefixes.take_if(|(until, inherited)| now >= *until || is_configured && inherited.is_empty());
         peer.prefixes.extend(self.inherited_prefixes.iter().flat_map(|(_, prefixes)| prefixes.iter().copied()));
     }
 
