@@ -15,7 +15,3 @@ pub(crate) fn is_one(pod: &Value, namespace: &str) -> bool {
     pod["metadata"]["namespace"] == namespace
         && LABELS.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value)
 }
-
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}

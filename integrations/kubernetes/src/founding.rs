@@ -9,9 +9,10 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Client};
 use meshwork_kubernetes::Watch;
+use meshwork_migration::items;
 use serde_json::{Value, json};
 
-use crate::daemon_pods::{self, items};
+use crate::daemon_pods;
 use crate::error::ClusterError;
 use crate::flags::NodeArgs;
 use crate::reconcile::condition::{NOT_READY, READY, TYPE};

@@ -8,10 +8,11 @@ use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::model::{Drain, Drained};
 use meshwork_kubernetes::Watch;
+use meshwork_migration::items;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use crate::daemon_pods::{self, items};
+use crate::daemon_pods;
 use crate::error::ClusterError;
 use crate::flags::LeaveArgs;
 

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use meshwork_migration::items;
 use serde_json::{Value, json};
 
 use crate::cni::{self, CHAINED, Plugins, standard};
-use crate::daemon_pods::items;
 use crate::error::ClusterError;
 use crate::files::{PUBLIC, put, remove};
 use crate::flags::CniDirectories;

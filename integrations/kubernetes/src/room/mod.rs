@@ -15,13 +15,14 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Client};
 use meshwork_kubernetes::{Monitor, ObjectKey, Watch, WatchEvent};
+use meshwork_migration::items;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::usage::Usage;
-use crate::daemon_pods::{self, items};
+use crate::daemon_pods;
 use crate::flags::NodeArgs;
 
 /// Its value is the Node's UID, so that no two Nodes share a topology.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use meshwork_kubernetes::{ObjectKey, WatchEvent};
+use meshwork_migration::items;
 use serde_json::Value;
 
-use crate::daemon_pods::{self, items};
+use crate::daemon_pods;
 
 /// The fields of a Pod that this module reads.
 pub(crate) const POD_FIELDS: &[&str] = &[
