@@ -14,7 +14,7 @@ use crate::ownership::record::{Block, OwnershipRecord, Receipt};
 use crate::ownership::witness::generation_after_removal;
 use crate::ownership::writer::{RecordWriter, store_record};
 use crate::ring::interval::IntervalSet;
-use crate::ring::prefix::{overlap, span};
+use crate::ring::prefix::{overlap, span, without};
 use crate::snapshot::{BlockState, Change, HeldBlock, LocalRecord, Snapshot};
 use crate::view::View;
 
@@ -42,15 +42,21 @@ pub(super) fn adopt_record(
         return store_record(view, record, local.anchors, local.in_transit, out);
     };
     warn!(round = latest.ballot.round, "adopting a later ownership record from this node's witnesses");
-    let (new, receipts) = match was_removed {
+    let (mut new, receipts) = match was_removed {
         true if ring_shows_removal(view, latest) && latest.fits_with(&local.deed) => {
             unlisted(view.snapshot, latest, &local.deed, |prefix, held| outlasts_removal(view, prefix, held))
         }
         true => Default::default(),
         false => received_since(view.snapshot, received, latest, &local.deed),
     };
-    let uncommitted = new.keys().copied().collect();
     let mut blocks = blocks_from(view, latest);
+    if was_removed && !view.is_strict() && latest.fits_with(&local.deed) {
+        for (prefix, held) in unseen_transfers(view, latest) {
+            cut_out(&mut blocks, prefix);
+            new.insert(prefix, held.clone());
+        }
+    }
+    let uncommitted = new.keys().copied().collect();
     blocks.extend(new);
     let record = OwnershipRecord { ballot, write: 1, ..writer.draft(latest, &blocks, &receipts) };
     out.changes.extend(stored.keys().filter(|prefix| !blocks.contains_key(*prefix)).copied().map(Change::DropPart));
@@ -76,6 +82,32 @@ fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord) -> bool {
 fn outlasts_removal(view: &View<'_>, prefix: Ipv4Net, held: &HeldBlock) -> bool {
     let is_reclaimed = || view.ring.merged().within(prefix).iter().any(|(_, known)| known.epoch > held.part.epoch);
     held.holding == BlockState::Owned || (held.is_published() && !is_reclaimed())
+}
+
+/// The open transfers that this node committed without its witnesses, out of blocks that an interrupted removal left to it.
+/// Peers may have merged them, so forgetting one would leave its addresses to a recipient that never accepts them.
+fn unseen_transfers<'a>(
+    view: &View<'a>,
+    removers: &OwnershipRecord,
+) -> impl Iterator<Item = (Ipv4Net, &'a HeldBlock)> {
+    let parts = view.snapshot.parts.iter().map(|(prefix, held)| (*prefix, held));
+    parts.filter(move |(prefix, held)| {
+        let is_open = matches!(held.holding, BlockState::Given { acknowledged: false, .. });
+        let mut sources = removers.owned.iter().filter(|block| overlap(block.prefix, *prefix)).peekable();
+        let is_later = sources.peek().is_some()
+            && sources.all(|block| (block.epoch, block.version) < (held.part.epoch, held.part.version));
+        let is_seen = removers.given.iter().any(|open| overlap(open.prefix, *prefix));
+        is_open && is_later && !is_seen && !view.snapshot.is_uncommitted(*prefix) && outlasts_removal(view, *prefix, held)
+    })
+}
+
+/// Removes the addresses of `prefix` from the owned blocks.
+fn cut_out(blocks: &mut BTreeMap<Ipv4Net, HeldBlock>, prefix: Ipv4Net) {
+    let is_cut = |whole: &Ipv4Net, held: &mut HeldBlock| held.holding == BlockState::Owned && overlap(*whole, prefix);
+    for (whole, mut held) in Vec::from_iter(blocks.extract_if(.., is_cut)) {
+        held.part.gift = None;
+        blocks.extend(without(whole, prefix).into_iter().map(|piece| (piece, held.clone())));
+    }
 }
 
 /// The copy among the promises that overrides the local record, if any.

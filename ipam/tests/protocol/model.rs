@@ -102,6 +102,12 @@ fn a_removal_by_a_node_without_the_ring_causes_no_duplicate() {
     replay(Schedule::generate(FaultModel::Safe, 7_024_717_258_218_901, 500));
 }
 
+/// In this schedule a node drains during a partition, while the other side starts to remove it.
+#[test]
+fn an_interrupted_removal_does_not_undo_a_published_transfer() {
+    replay(Schedule { settings: Settings::AUTOMATIC, ..Schedule::generate(FaultModel::Safe, 24_178_714, 500) });
+}
+
 #[test]
 fn one_rollback_causes_no_duplicate() {
     let stats = run_all(Settings::STRICT, FaultModel::OneRollback, rollback_schedules(), 250);
