@@ -123,6 +123,9 @@ admissionPolicy: true
 policy:
   # Enforce network policies.
   enabled: true
+  # restricted applies egress policy to a pod's own node too, and open exempts it. Empty means restricted, or open if an earlier
+  # release installed the cluster.
+  nodeEgress: ""
 
 metrics:
   # Serve Prometheus metrics on the node's address instead of only on loopback.

@@ -7,6 +7,7 @@ pub(crate) use peers::name;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::connectivity::policies_for;
+use crate::node_egress::{ClusterDns, DNS_PORT, NODE_DNS};
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, PolicyName, Ports, Rule};
@@ -29,8 +30,11 @@ pub fn compile(world: &World, links: &BTreeMap<String, PodName>) -> Ruleset {
         }
     }
     let node = links.values().find_map(|name| world.nodes.get(world.pods.get(name)?.node.as_ref()?));
-    let mut compiler =
-        Compiler { all: Index::new(world), node, staged: false, chains: HashMap::new(), ruleset: Ruleset::default() };
+    let (dns, mut ruleset) = (world.restricts_node_egress().then(|| ClusterDns::new(world, node)), Ruleset::default());
+    if dns.is_some() {
+        ruleset.restrict_node_egress();
+    }
+    let mut compiler = Compiler { all: Index::new(world), node, dns, staged: false, chains: HashMap::new(), ruleset };
     for (link, name) in links {
         let rules = match world.pods.get_key_value(name) {
             Some((name, pod)) => {
@@ -62,6 +66,8 @@ struct Compiler<'a> {
     all: Index<'a>,
     /// The node that has the links.
     node: Option<&'a Node>,
+    /// Set if egress to that node is restricted.
+    dns: Option<ClusterDns<'a>>,
     /// Whether a staged (dry-run) chain is being compiled.
     staged: bool,
     chains: HashMap<Profile, Option<String>>,
@@ -116,7 +122,11 @@ impl<'a> Compiler<'a> {
             self.steps(&tiers.baseline, direction, ports, &Verdict::Accept, &mut steps);
         } else {
             self.steps(&tiers.namespaced, direction, ports, &Verdict::Accept, &mut steps);
-            if direction == Direction::Egress {
+            let isolating = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
+            let isolation = always(Verdict::Deny, Counter::Isolation(isolating, direction));
+            if direction == Direction::Egress && self.ruleset.restricts_node_egress() {
+                steps.push(Step { peer: PeerMatch::In(THIS_HOST.to_owned()), ..isolation.clone() });
+            } else if direction == Direction::Egress {
                 // Isolation exempts the pod's own node, and must not thereby lift a Baseline rule for it.
                 let mut baseline = Vec::new();
                 self.steps(&tiers.baseline, direction, ports, &Verdict::Accept, &mut baseline);
@@ -124,8 +134,7 @@ impl<'a> Compiler<'a> {
                     self.add(direction, baseline).map(|chain| always(Verdict::Continue(chain), Counter::Nothing));
                 steps.extend(onwards.map(|step| Step { peer: PeerMatch::In(THIS_HOST.to_owned()), ..step }));
             }
-            let isolating = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
-            steps.push(always(Verdict::Deny, Counter::Isolation(isolating, direction)));
+            steps.push(isolation);
         }
         self.add(direction, steps)
     }
@@ -188,7 +197,11 @@ impl<'a> Compiler<'a> {
             peers.push(PeerMatch::In(THIS_HOST.to_owned()));
         }
         let services = services.into_iter().map(|set| (PeerMatch::Service(set), PortMatch::Anything));
-        combined(&peers, &ports).chain(services).collect()
+        let queries = self.dns.iter().filter(|_| direction == Direction::Egress).flat_map(|dns| dns.protocols(rule));
+        let queries = queries.map(|protocol| {
+            (PeerMatch::In(NODE_DNS.to_owned()), PortMatch::Ranges(protocol, [(DNS_PORT, DNS_PORT)].into()))
+        });
+        combined(&peers, &ports).chain(services).chain(queries).collect()
     }
 
     /// The combinations that a rule might match, depending on unknown remote labels or ports.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::compile::matches_port;
 use crate::connectivity::policies_for;
+use crate::node_egress::ClusterDns;
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, Peer, Policy, PolicyName, Ports, Protocol, Rule};
@@ -59,7 +60,7 @@ impl Decision {
 pub enum DirectionVerdict {
     /// The endpoint is not a pod that policies can select.
     NoPod,
-    /// Traffic between a pod and itself or its node. Only cluster-wide egress rules can deny traffic to the node.
+    /// Traffic between a pod and itself or its node. Unless egress to the node is restricted, only cluster-wide rules deny it.
     Always,
     /// Allowed by default: no policy isolates the pod or decides the connection.
     Free,
@@ -175,9 +176,12 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
     }
     let Some((name, pod)) = subject.pod else { return DirectionVerdict::NoPod };
     let is_own_node = asked.is_own_node();
-    if subject.address == other.address || is_own_node && direction == Direction::Ingress {
+    let is_query = direction == Direction::Egress && asked.connection.node_dns_protocol().is_some();
+    let exempts_node = !world.restricts_node_egress();
+    if subject.address == other.address || is_own_node && direction == Direction::Ingress || is_query && exempts_node {
         return DirectionVerdict::Always;
     }
+    let is_exempt = is_own_node && exempts_node;
     let counts = |policy: &Policy| asked.mode == EvaluationMode::Staged || !policy.staged;
     let selecting =
         world.policies.iter().filter(|(_, policy)| counts(policy) && world.selects(&policy.subject, name, pod));
@@ -189,7 +193,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
     if !tiers.namespaced.is_empty() {
         match asked.first(&tiers.namespaced, direction) {
             Some(found) => return found.into(),
-            None if is_own_node => {}
+            None if is_exempt => {}
             None => {
                 let by = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
                 return DirectionVerdict::Isolated { by, nearest: asked.nearest(&tiers.namespaced, direction) };
@@ -197,7 +201,7 @@ fn evaluate(subject: &End<'_>, asked: &MatchContext<'_>, direction: Direction) -
         }
     }
     match asked.first(&tiers.baseline, direction) {
-        Some(Found { action: Some(Action::Pass), .. }) | None if is_own_node => DirectionVerdict::Always,
+        Some(Found { action: Some(Action::Pass), .. }) | None if is_exempt => DirectionVerdict::Always,
         Some(Found { action: Some(Action::Pass), .. }) | None => DirectionVerdict::Free,
         Some(found) => found.into(),
     }
@@ -245,7 +249,7 @@ impl MatchContext<'_> {
             let fails_closed = self.other.remote.is_some_and(|remote| remote.fails_closed(rule, direction));
             let action = if fails_closed && (uses_peer_port_names(rule, direction) || self.is_port(rule)) {
                 None
-            } else if self.is_peer(rule) && self.is_port(rule) {
+            } else if self.is_peer(rule) && self.is_port(rule) || self.is_cluster_dns(rule) {
                 Some(rule.action)
             } else {
                 return None;
@@ -278,6 +282,12 @@ impl MatchContext<'_> {
         };
         rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is))
             || self.is_own_node() && self.own_node.is_some_and(|node| matches_whole_node(rule, node))
+    }
+
+    /// Whether this is a query to the node's DNS server, and the rule matches the pods in whose place that answers.
+    fn is_cluster_dns(&self, rule: &Rule) -> bool {
+        let protocol = self.connection.node_dns_protocol().filter(|_| self.other.address == self.connection.to);
+        protocol.is_some_and(|protocol| ClusterDns::new(self.world, self.own_node).protocols(rule).contains(&protocol))
     }
 
     fn is_port(&self, rule: &Rule) -> bool {

@@ -23,6 +23,7 @@ pub mod labels;
 pub mod manifest;
 mod mesh;
 pub mod names;
+mod node_egress;
 mod node_sources;
 mod order;
 pub mod packet;

@@ -105,13 +105,14 @@ pub struct Step {
 pub enum Counter {
     /// A rule, by its 1-based position.
     Rule(PolicyName, Direction, usize),
-    /// The default deny of the policies that isolate a pod. It does not apply to the pod's own node.
+    /// The default deny of the policies that isolate a pod. It applies to the pod's own node only with [`THIS_HOST`].
     Isolation(Vec<PolicyName>, Direction),
     /// Nothing is counted.
     Nothing,
 }
 
-/// A name for [`PeerMatch::In`] that has no set. It matches packets to any address of this host.
+/// A name for [`PeerMatch::In`] that has no set. It matches packets to any address of this host, but in a rule's
+/// step not the queries to its DNS server.
 pub const THIS_HOST: &str = "host";
 
 /// The peers that a step matches.

@@ -15,6 +15,7 @@ use meshwork_api::health::{PROBE_COUNTER, PROBE_LINK};
 use meshwork_sys::netlink::Interlock;
 
 use crate::compile::name;
+use crate::node_egress::NODE_DNS;
 use crate::policy::{Direction, Protocol};
 use crate::ruleset::{
     Chain, Counter, LinkRules, Members, PeerMatch, PortMatch, Ruleset, Set, Step, THIS_HOST, Verdict,
@@ -35,8 +36,8 @@ pub const LOG_GROUP: u16 = 6781;
 /// Bytes of a dropped packet that are logged: the longest IP header, and the ports.
 pub const LOGGED_BYTES: u32 = 64;
 
-/// The packet mark bit that identifies, in postrouting, a packet that came through the input hook.
-const INPUT_MARK: u32 = 0x40;
+/// The packet mark bit that identifies, in postrouting, a packet that came through the input hook. Talos KubeSpan uses 0x60.
+const INPUT_MARK: u32 = 0x4;
 
 const TO: &str = "inet meshwork-npc";
 
@@ -63,6 +64,7 @@ add chain inet meshwork-npc staged_egress
 add chain inet meshwork-npc unknown_ingress
 add chain inet meshwork-npc unknown_egress
 add chain inet meshwork-npc cut
+add chain inet meshwork-npc exempt_untracked
 "#;
 
 /// The script that replaces the entire table.
@@ -88,6 +90,7 @@ pub fn whole(wanted: &Ruleset) -> String {
         "cut tcp flags & (syn | ack) == syn return",
         "cut meta l4proto tcp reject with tcp reset",
         "cut drop",
+        "exempt_untracked accept",
     ] {
         add(&mut script, format_args!("rule {TO} {rule}"));
     }
@@ -129,12 +132,12 @@ fn base_chains(script: &mut String) {
     let unmarked = format!("meta mark & {INPUT_MARK:#x} == 0 accept");
     let probe = format!("iifname \"{PROBE_LINK}\" accept");
     chain("before_ipvs", "input priority 90", &[&[established, &mark]]);
-    chain("after_ipvs", "postrouting priority 0", &[&[&unmarked, &unmark, &probe], &policy]);
+    chain("after_ipvs", "postrouting priority 0", &[&[&unmarked, established, &unmark, &probe], &policy]);
 
     // The host can reopen a terminated connection, so `cut` comes first. Neighbour discovery and the node's DNS server are
     // untracked.
     let not_a_pod = format!("iifname != \"{POD_LINK_PREFIX}*\" accept");
-    let exempt = [established, "ct state untracked accept", &probe];
+    let exempt = [established, "ct state untracked jump exempt_untracked", &probe];
     chain("to_host", "input priority 110", &[&[&unmark, &not_a_pod], &cut, &exempt, &policy]);
 }
 
@@ -169,6 +172,12 @@ pub fn difference(installed: &Ruleset, wanted: &Ruleset) -> String {
                 add(&mut script, format_args!("rule {TO} unknown_{way} goto deny_{way}"));
             }
         }
+    }
+    if installed.restricts_node_egress() != wanted.restricts_node_egress() {
+        // ICMPv6 is given by number because containers may lack /etc/protocols.
+        let exempt = if wanted.restricts_node_egress() { "meta l4proto 58 " } else { "" };
+        line(&mut script, format_args!("flush chain {TO} exempt_untracked"));
+        add(&mut script, format_args!("rule {TO} exempt_untracked {exempt}accept"));
     }
     let old: Vec<&String> = installed.chains.keys().filter(|name| !wanted.chains.contains_key(*name)).collect();
     for command in ["flush", "delete"] {
@@ -308,12 +317,13 @@ fn rule(ruleset: &Ruleset, chain: &Chain, step: &Step) -> String {
         (Direction::Egress, true) => ("daddr", "staged_egress"),
     };
     let family = |set: &String| if ruleset.sets.get(set).is_some_and(|set| set.v6) { "ip6" } else { "ip" };
+    let isolates_egress = matches!(step.counter, Counter::Isolation(_, Direction::Egress));
     let peer = match &step.peer {
         // Packets for this host have no output interface.
-        PeerMatch::In(set) if set == THIS_HOST => "meta oif 0 ".to_owned(),
-        PeerMatch::Anyone if matches!(step.counter, Counter::Isolation(_, Direction::Egress)) => {
-            "meta oif != 0 ".to_owned()
-        }
+        PeerMatch::In(set) if set == THIS_HOST && isolates_egress => "meta oif 0 ".to_owned(),
+        PeerMatch::In(set) if set == THIS_HOST => "meta oif 0 ct state != untracked ".to_owned(),
+        PeerMatch::In(set) if set == NODE_DNS => "meta oif 0 ct state untracked ".to_owned(),
+        PeerMatch::Anyone if isolates_egress => "meta oif != 0 ".to_owned(),
         PeerMatch::Anyone => String::new(),
         PeerMatch::Family { v6 } => format!("meta nfproto {} ", if *v6 { "ipv6" } else { "ipv4" }),
         PeerMatch::In(set) => format!("{} {end} @{set} ", family(set)),

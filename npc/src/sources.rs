@@ -77,6 +77,11 @@ impl Sources {
         &self.world
     }
 
+    /// Applies egress policy in full to a pod's own node, from now on.
+    pub fn restrict_node_egress(&mut self) {
+        self.world.restrict_node_egress();
+    }
+
     /// Inserts or replaces an object.
     pub fn put(&mut self, source: Source, object: Object) {
         let name = object.name();

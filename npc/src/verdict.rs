@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crate::decide::Connection;
+use crate::node_egress::NODE_DNS;
 use crate::policy::Direction;
 use crate::ruleset::{Counter, Members, PeerMatch, PortMatch, Ruleset, Step, THIS_HOST, Verdict};
 
@@ -16,7 +17,8 @@ impl Ruleset {
     /// Whether a pod's link allows a connection to an address of its own node.
     #[must_use]
     pub fn allows_to_host(&self, link: &str, connection: &Connection) -> bool {
-        self.evaluate(link, Direction::Egress, connection, true)
+        let is_exempt = connection.node_dns_protocol().is_some() && !self.restricts_node_egress();
+        is_exempt || self.evaluate(link, Direction::Egress, connection, true)
     }
 
     fn evaluate(&self, link: &str, direction: Direction, connection: &Connection, to_host: bool) -> bool {
@@ -40,9 +42,12 @@ impl Ruleset {
 
     fn matches(&self, step: &Step, other: IpAddr, connection: &Connection, to_host: bool) -> bool {
         let set = |name: &String| self.sets.get(name).map(|set| &set.members);
+        let (isolates, is_query) =
+            (matches!(step.counter, Counter::Isolation(..)), connection.node_dns_protocol().is_some());
         let peer = match &step.peer {
-            PeerMatch::Anyone => !(to_host && matches!(step.counter, Counter::Isolation(..))),
-            PeerMatch::In(name) if name == THIS_HOST => to_host,
+            PeerMatch::Anyone => !(to_host && isolates),
+            PeerMatch::In(name) if name == THIS_HOST => to_host && (isolates || !is_query),
+            PeerMatch::In(name) if name == NODE_DNS => to_host && is_query,
             PeerMatch::Family { v6 } => other.is_ipv6() == *v6,
             PeerMatch::In(name) => match set(name) {
                 Some(Members::Addresses(addresses)) => addresses.contains(&other),

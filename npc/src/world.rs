@@ -84,6 +84,11 @@ impl Node {
         self.labels.insert(overlay_marker(address), String::new());
     }
 
+    /// The addresses in the pod range.
+    pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().filter(|address| self.labels.contains_key(&overlay_marker(*address)))
+    }
+
     /// The addresses of the Node object, without those in the pod range.
     pub(crate) fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.iter().copied().filter(|address| !self.labels.contains_key(&overlay_marker(*address)))

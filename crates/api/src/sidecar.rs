@@ -5,6 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
+/// An empty file beside the policy sidecar's socket. It selects the stricter defaults of new installations.
+pub const STRICT_DEFAULTS: &str = "strict-defaults";
+
 /// A process that needs only part of the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]

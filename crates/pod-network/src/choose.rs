@@ -55,7 +55,7 @@ impl ClusterNetworks {
             [false, true] => Some(Family::Ipv6),
             _ => None,
         };
-        PodNetwork { ranges, family, source: format!("{source}{notes}"), restricts_namespaces: true }
+        PodNetwork { ranges, family, source: format!("{source}{notes}"), has_strict_defaults: true }
     }
 
     /// An IPv4 range for a mesh that runs beside a pod network with the ranges `old`.

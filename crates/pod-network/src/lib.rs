@@ -27,9 +27,9 @@ pub struct PodNetwork {
     /// Where the ranges come from, for operators.
     #[serde(default)]
     pub source: String,
-    /// Whether Namespaces must name their isolated pools and requested addresses by default. Earlier releases did not require it.
+    /// Whether namespace access and egress to a pod's own node are restricted by default. Earlier releases left both open.
     #[serde(default)]
-    pub restricts_namespaces: bool,
+    pub has_strict_defaults: bool,
 }
 
 /// An IP family, serialized as a value of `meshd --ip-family`.

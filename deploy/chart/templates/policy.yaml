@@ -47,6 +47,9 @@ spec:
         {{- end }}
         {{- with include "api-server-env" . }}{{ nindent 8 . }}{{ end }}
         - { name: MESH_NPC_NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+        {{- with .Values.policy.nodeEgress }}
+        - { name: MESH_NPC_NODE_EGRESS, value: {{ quote . }} }
+        {{- end }}
         {{- if ne (include "policy-port" .) "6781" }}
         - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }
         {{- end }}

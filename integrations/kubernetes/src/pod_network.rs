@@ -52,15 +52,15 @@ pub(crate) async fn agree(
             (Some(stored), Some(local)) => match serde_json::from_str::<PodNetwork>(stored) {
                 // A joined cluster has no ring entry, so a new node may have mistaken it for a new installation.
                 Ok(mut stored)
-                    if local == earlier_release() && (stored.family.is_some() || stored.restricts_namespaces) =>
+                    if local == earlier_release() && (stored.family.is_some() || stored.has_strict_defaults) =>
                 {
-                    (stored.family, stored.restricts_namespaces) = (None, false);
+                    (stored.family, stored.has_strict_defaults) = (None, false);
                     stored
                 }
                 // Unlike a range, this default can change. A copy may predate the correction above, or have lost it in a rollback.
                 Ok(stored) if stored.ranges == local.ranges => {
                     let mut local = local;
-                    local.restricts_namespaces = stored.restricts_namespaces;
+                    local.has_strict_defaults = stored.has_strict_defaults;
                     break local;
                 }
                 _ => {

@@ -12,6 +12,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client};
 use meshwork_api::annotations::{self, ACCESS, NamespaceAccess, SETTINGS};
+use meshwork_api::sidecar::{STRICT_DEFAULTS, Sidecar};
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_identity::{Invitation, Secret};
 use meshwork_kubernetes::{Connection, DiskCache};
@@ -55,7 +56,7 @@ struct Prepared {
     /// [`Settings`] as TOML.
     settings: String,
     #[serde(default)]
-    restricts_namespaces: bool,
+    has_strict_defaults: bool,
 }
 
 /// Daemon settings derived from the cluster. Flags and environment variables override them.
@@ -117,7 +118,7 @@ impl Joined {
 pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Result<(), ClusterError> {
     let prepared = settings(connection, args).await?;
     put(&args.settings, prepared.settings.as_bytes(), PUBLIC)?;
-    let access = match (args.namespace_access, prepared.restricts_namespaces) {
+    let access = match (args.namespace_access, prepared.has_strict_defaults) {
         (Some(AccessMode::Restricted), _) | (None, true) => NamespaceAccess::Restricted,
         (Some(AccessMode::Open), _) => NamespaceAccess::Open,
         (None, false) => NamespaceAccess::OpenSinceUpgrade,
@@ -125,6 +126,8 @@ pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Resu
     // From now on the plugin waits for annotations instead of assuming that there are none.
     let path = annotations::directory(&args.settings).join(SETTINGS).join(ACCESS);
     put(&path, serde_json::json!(access).to_string().as_bytes(), PUBLIC)?;
+    let marker = Sidecar::Policy.socket(&args.settings).with_file_name(STRICT_DEFAULTS);
+    if prepared.has_strict_defaults { put(&marker, b"", PUBLIC).map(drop) } else { remove(&marker) }?;
     let plugin = fs::read(&args.plugin).map_err(|source| ClusterError::File { path: args.plugin.clone(), source })?;
     put(&args.runtime.plugins.join(network::PLUGIN), &plugin, PROGRAM)?;
     standard::install(&args.runtime.standard_plugins, &args.runtime.plugins)?;
@@ -209,7 +212,7 @@ async fn fetch(client: Client, args: &PrepareArgs, cache: &DiskCache) -> Result<
     };
     let text = toml::to_string(&settings).map_err(|error| ClusterError::Entry(error.to_string()))?;
     let (node, secret_files) = (settings.nickname, settings.secret_file);
-    Ok(Prepared { node, revision, secret_files, settings: text, restricts_namespaces: network.restricts_namespaces })
+    Ok(Prepared { node, revision, secret_files, settings: text, has_strict_defaults: network.has_strict_defaults })
 }
 
 /// Returns once the objects that a node without state needs are filled, or if the cluster has no mesh.

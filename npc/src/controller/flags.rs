@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use meshwork_logging::LogFormat;
 
 /// Command-line options.
@@ -30,6 +30,10 @@ pub(crate) struct Flags {
     #[arg(long, env = "MESH_NPC_NODE", value_name = "NAME")]
     pub(crate) node: Option<String>,
 
+    /// Whether egress policy applies in full to a pod's own node [default: restricted on new Kubernetes installations, otherwise open]
+    #[arg(long, env = "MESH_NPC_NODE_EGRESS", value_name = "MODE", value_enum)]
+    pub(crate) node_egress: Option<NodeEgress>,
+
     /// Listen address for /metrics, /healthz and /readyz
     #[arg(long, env = "MESH_NPC_METRICS_LISTEN", value_name = "ADDR:PORT", default_value = "127.0.0.1:6781")]
     pub(crate) metrics_listen: SocketAddr,
@@ -49,4 +53,12 @@ pub(crate) struct Flags {
     /// Remove all policy rules and caches, stop new pods from waiting for rules, and exit
     #[arg(long)]
     pub(crate) purge: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NodeEgress {
+    /// NetworkPolicy does not isolate a pod from its node, and no rule applies to the node's DNS server
+    Open,
+    /// An isolated pod reaches its node and the node's DNS server only if a rule allows it
+    Restricted,
 }

@@ -33,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -40,7 +41,7 @@ use std::time::{Duration, Instant, SystemTime};
 use meshwork_api::client::Client;
 use meshwork_api::policy::controller_socket;
 use meshwork_api::policy::{InstalledRules, LabelExchange, PodsWait, PolicyWait};
-use meshwork_api::sidecar::Sidecar;
+use meshwork_api::sidecar::{STRICT_DEFAULTS, Sidecar};
 use meshwork_kubernetes::{DiskCache, Health, Monitor, Server};
 use meshwork_npc::directory::{Diagnostic, Snapshot};
 use meshwork_npc::manifest::Object;
@@ -55,6 +56,7 @@ use connections::ConnectionFilter;
 use enforcer::Enforcer;
 pub(crate) use error::ControllerError;
 pub(crate) use flags::Flags;
+use flags::NodeEgress;
 
 /// Senders block while the queue is full.
 const QUEUE_CAPACITY: usize = 4096;
@@ -172,6 +174,12 @@ pub(crate) fn main(flags: Flags) -> Result<(), ControllerError> {
         return Err(ControllerError::NoSource);
     }
     let shared = Shared::default();
+    if flags.node_egress == Some(NodeEgress::Restricted) {
+        shared.lock().sources.restrict_node_egress();
+    }
+    let sockets = [flags.socket.clone(), Sidecar::Policy.socket(&flags.socket)];
+    let markers = sockets.iter().filter(|_| flags.node_egress.is_none());
+    let strict_markers = markers.map(|socket| socket.with_file_name(STRICT_DEFAULTS)).collect();
     let (updates, received) = sync_channel(QUEUE_CAPACITY);
     let enforcer = Enforcer::start(updates.clone())?;
     server::start(&flags, shared.clone(), drops::start(shared.clone())?)?;
@@ -202,6 +210,7 @@ pub(crate) fn main(flags: Flags) -> Result<(), ControllerError> {
         missing,
         wait,
         has_server,
+        strict_markers,
         labels,
         ready_links: BTreeSet::new(),
         needs_report: true,
@@ -255,6 +264,8 @@ struct Controller {
     wait: PolicyWait,
     /// Whether an API server is configured.
     has_server: bool,
+    /// The places of the file that restricts egress to the node, unless a setting decides.
+    strict_markers: Vec<PathBuf>,
     /// The latest label exchange.
     labels: LabelExchange,
     /// The latest [`State::ready_links`].
@@ -288,6 +299,10 @@ impl Controller {
         let part = match update {
             Update::Links(links, unlinked) => {
                 (state.links, state.unlinked) = (links, unlinked);
+                // The file is written before the daemon starts, which may be after this process.
+                if self.strict_markers.iter().any(|marker| marker.exists()) {
+                    state.sources.restrict_node_egress();
+                }
                 // The daemon may have restarted and lost the list.
                 self.needs_report = true;
                 SyncSource::Links
@@ -332,8 +347,14 @@ impl Controller {
         }
         state.revision += u64::from(changed);
         if !state.has_installed {
-            let policies = state.sources.world().policies.len();
-            tracing::info!(policies, pods = state.links.len(), "policy rules installed");
+            let world = state.sources.world();
+            let node_egress = if world.restricts_node_egress() { "restricted" } else { "open" };
+            tracing::info!(
+                policies = world.policies.len(),
+                pods = state.links.len(),
+                node_egress,
+                "policy rules installed"
+            );
         }
         (state.has_installed, state.outdated) = (true, false);
         if changed {

@@ -81,6 +81,11 @@ impl PolicyRouting {
         self.subnets.desired.as_ref()
     }
 
+    /// Prepares the previous process's rules for this one's firewall.
+    pub(super) fn adopt(&self, netlink: &mut Netlink) -> Result<()> {
+        if self.is_purged { Ok(()) } else { node_traffic::routing::widen_inherited_rules(netlink) }
+    }
+
     /// Installs the routes and then the rules, and adds the outcome to `pass`.
     pub(super) fn reconcile(&mut self, netlink: &mut Netlink, overlay: &Overlay, pass: &mut Reconciled) -> Result<()> {
         match self.nodes() {

@@ -260,6 +260,7 @@ impl Worker {
 
     fn apply_current(&mut self) -> meshwork_sys::Result<Applied> {
         let Some(overlay) = self.desired.clone() else { return Ok(Applied::default()) };
+        self.policy_routing.adopt(&mut self.netlink)?;
         // The guard comes first, so that no route ever exists without it.
         let guarded = self.filters.reconcile(&overlay, &self.policy_routing)?;
         let mut outcome = self.reconcile(&overlay);

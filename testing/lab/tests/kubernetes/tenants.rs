@@ -40,7 +40,7 @@ fn only_a_namespace_that_names_an_isolated_pool_enters_it_except_after_an_upgrad
     let (copy, database) =
         ["pod-network.json", "meshwork.redb"].map(|name| cluster.host.directory().join("second").join(name)).into();
     let mut network: Value = serde_json::from_slice(&fs::read(&copy).unwrap()).unwrap();
-    network.as_object_mut().unwrap().remove("restricts_namespaces").unwrap();
+    network.as_object_mut().unwrap().remove("has_strict_defaults").unwrap();
     fs::write(&copy, network.to_string()).unwrap();
     fs::write(&database, "").unwrap();
     cluster.prepare("second", None);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! N    from NODE_ADDRESS goto N+2
-//! N+1  from LOCAL_PREFIX fwmark 0/0x20 lookup 6787 … 6790
+//! N+1  from LOCAL_PREFIX fwmark 0/0x28 lookup 6787 … 6790
 //! N+2  nop
 //! ```
 //!
@@ -19,7 +19,7 @@ use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter, R
 
 use super::{NativePath, NativeTraffic};
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::node_traffic::UNDERLAY_MARK;
+use crate::datapath::kernel::node_traffic::UNDERLAY_MASK;
 use crate::datapath::kernel::reconcile::Reconciled;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
 
@@ -141,7 +141,7 @@ pub(in crate::datapath::kernel) fn rules(overlay: &Overlay, sources: &Sources, f
         };
         let (mut lookup, end) =
             (rule(1, source, FlowAction::Lookup(table)), rule(PRIORITIES - 1, anywhere, FlowAction::Nop));
-        lookup.without_mark = UNDERLAY_MARK;
+        lookup.without_mark = UNDERLAY_MASK;
         rules.extend([lookup, end]);
         rules.extend(own.map(|own| rule(0, own.into(), FlowAction::Goto(end.priority))));
     }

@@ -1,7 +1,7 @@
 //! The routing tables and rules that lead host addresses into the overlay.
 //!
 //! ```text
-//! N    from POD_RANGE fwmark 0/0x20 lookup 6783
+//! N    from POD_RANGE fwmark 0/0x28 lookup 6783
 //! N+1  dport EXEMPT goto N+3;  iif lo sport EXEMPT goto N+3      (node encryption)
 //! N+2  from POD_RANGE lookup 6784;  iif lo lookup 6784           (node encryption)
 //! N+3  nop                                                       (node encryption)
@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
 
-use super::{NodeTraffic, UNDERLAY_MARK, VRRP};
+use super::{FORMER_UNDERLAY_MARK, NodeTraffic, UNDERLAY_MASK, VRRP};
 use crate::datapath::kernel::desired::Overlay;
 use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
 use crate::datapath::kernel::underlay::has_ipv6;
@@ -60,6 +60,17 @@ pub(in crate::datapath::kernel) fn reconcile(
     Ok(())
 }
 
+/// Makes the rules of an earlier release test the current mark too, which must precede the firewall's change to it.
+pub(in crate::datapath::kernel) fn widen_inherited_rules(netlink: &mut Netlink) -> Result<()> {
+    for former in netlink.flow_rules(ROUTE_PROTOCOL)?.iter().filter(|rule| rule.without_mark == FORMER_UNDERLAY_MARK) {
+        let mut widened = *former;
+        widened.without_mark = UNDERLAY_MASK;
+        netlink.add_flow_rule(&widened)?;
+        netlink.delete_flow_rule(former)?;
+    }
+    Ok(())
+}
+
 /// Deletes the routes.
 pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
     for table in [REPLY_TABLE, ENCRYPTION_TABLE] {
@@ -76,7 +87,7 @@ pub(in crate::datapath::kernel) fn rules(overlay: &Overlay, traffic: &NodeTraffi
         [(overlay.range4.into(), Ipv4Net::default().into()), (overlay.range6.into(), Ipv6Net::default().into())]
     {
         let mut replies = rule(0, pods, FlowAction::Lookup(REPLY_TABLE));
-        replies.without_mark = UNDERLAY_MARK;
+        replies.without_mark = UNDERLAY_MASK;
         rules.insert(replies);
         let Some(ports) = &traffic.exempt_ports else { continue };
         let end = rule(PRIORITIES - 1, anywhere, FlowAction::Nop);
