@@ -77,6 +77,12 @@ impl<'a> Mirror<'a> {
         self.watches.push(watch.monitored(&self.store.monitor));
     }
 
+    /// Like [`Self::add`], for a kind that the caches of earlier releases lack. There it counts as empty.
+    pub fn add_recent(&mut self, watch: Watch, churn: Churn, listener: impl Listener<Value> + 'a) {
+        self.store.recent.push(watch.name.clone());
+        self.add(watch, churn, listener);
+    }
+
     /// Runs until a listener breaks.
     ///
     /// # Panics
@@ -137,6 +143,8 @@ struct Store<'a> {
     monitor: Monitor,
     cache: Option<DiskCache>,
     forbid_rollback: bool,
+    /// The kinds that a cache may lack.
+    recent: Vec<String>,
     /// Cached objects of the kinds that are still pending.
     loaded: BTreeMap<String, Vec<Box<RawValue>>>,
     has_unsaved: bool,
@@ -152,7 +160,10 @@ impl<'a> Store<'a> {
 
     fn load(&mut self) {
         let Some(cache) = &self.cache else { return };
-        let error = match cache.load::<BTreeMap<String, _>>() {
+        let completed = |kinds: BTreeMap<_, _>| {
+            BTreeMap::from_iter(self.recent.iter().map(|name| (name.clone(), Vec::new())).chain(kinds))
+        };
+        let error = match cache.load().map(|kinds| kinds.map(completed)) {
             Ok(None) => return,
             Ok(Some(_)) if self.forbid_rollback && cache.is_outdated() => CacheError::Outdated,
             Ok(Some(kinds)) if self.kinds.iter().all(|kind| kinds.contains_key(&kind.name)) => {
@@ -303,6 +314,19 @@ mod tests {
         for event in objects.map(|object| Event::Put(ObjectKey::of_json(&object), object)).chain([listed]) {
             assert!(store.handle(index, event).is_continue());
         }
+    }
+
+    #[test]
+    fn a_cache_may_lack_only_recent_kinds() {
+        let (directory, log) = (tempfile::tempdir().unwrap(), RefCell::default());
+        let cache = DiskCache::for_test(directory.path(), "a");
+        cache.save(&json!({ "policies": [{ "metadata": { "name": "a" } }] })).unwrap();
+        let mut store = start(&cache, false, &log);
+        assert!(store.loaded.is_empty());
+        store.recent = vec!["policies".to_owned(), "pods".to_owned()];
+        store.load();
+        (0..2).for_each(|index| assert!(store.handle(index, Event::Failed).is_continue()));
+        assert_eq!(log.take(), "+a..");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use meshwork_api::model::BgpPrefixKind as Kind;
@@ -21,6 +21,9 @@ pub(super) const CACHE_DIRECTORY: &str = "bgp-cache";
 
 /// Enough for 10,000 dual-stack Services with a load balancer each.
 const MAX_ADDRESSES: usize = 40_000;
+
+/// A Node with this label, whatever its value, attracts no traffic for Services.
+const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 const SERVICE_FIELDS: &[&str] = &[
     "spec.type",
@@ -49,8 +52,9 @@ pub(super) struct Catalog {
     services: BTreeMap<ObjectKey, Vec<Address>>,
     /// The slices with a ready endpoint on this node: their Service, and whether they are IPv6.
     local_slices: BTreeMap<ObjectKey, (ObjectKey, bool)>,
-    /// Whether Services and slices have been listed.
-    listed: [bool; 2],
+    is_excluded: bool,
+    /// Whether Services, slices and the Node have been listed.
+    listed: [bool; 3],
     has_changed: bool,
 }
 
@@ -60,7 +64,7 @@ impl Catalog {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.listed == [true; 2]
+        self.listed == [true; 3]
     }
 
     pub(super) const fn take_changed(&mut self) -> bool {
@@ -70,6 +74,9 @@ impl Catalog {
     /// The addresses within each namespace's share, and the Services that exceed it. Load balancers come first and external
     /// IPs, which any tenant can add, last. An address may be repeated.
     pub(super) fn addresses(&self) -> (Vec<(IpAddr, Kind)>, Vec<Overflow>) {
+        if self.is_excluded || !self.listed[2] {
+            return Default::default();
+        }
         let local: BTreeSet<_> = self.local_slices.values().map(|(service, is_v6)| (service, *is_v6)).collect();
         let mut addresses = Vec::new();
         for (service, candidates) in &self.services {
@@ -119,6 +126,16 @@ impl Catalog {
         };
     }
 
+    fn own_node(&mut self, event: WatchEvent<Value>) {
+        let before = (self.is_excluded, self.listed);
+        match event {
+            WatchEvent::Put(object) => self.is_excluded = object["metadata"]["labels"].get(EXCLUDED_LABEL).is_some(),
+            WatchEvent::Gone(_) => {}
+            WatchEvent::Listed => self.listed[2] = true,
+        }
+        self.has_changed |= before != (self.is_excluded, self.listed);
+    }
+
     fn addresses_of(&self, service: &Value) -> Vec<Address> {
         let spec = &service["spec"];
         // The service proxy leaves the address of a proxying load balancer alone.
@@ -164,6 +181,8 @@ pub(super) async fn watch(server: &Server, monitor: &Monitor, state_dir: &Path, 
     let slices = Watch::new(Api::<EndpointSlice>::all(connection.client.clone())).fields(SLICE_FIELDS);
     mirror.add(services, Churn::Low, listener(Catalog::service));
     mirror.add(slices, Churn::High, listener(Catalog::slice));
+    let node = Watch::new(Api::<Node>::all(connection.client.clone())).object(&catalog.borrow().node);
+    mirror.add_recent(node.fields(&["metadata.labels"]).skip_if_forbidden(), Churn::Low, listener(Catalog::own_node));
     mirror.run().await;
 }
 
@@ -180,6 +199,7 @@ mod tests {
         let access =
             OutsideAccess { cluster_ips: range("10.96.0.0/12"), external_ips, load_balancer_ips, ..Default::default() };
         let mut catalog = Catalog::new(access, "n1".to_owned());
+        catalog.own_node(WatchEvent::Listed);
         let ingress =
             json!([{ "ip": "203.0.113.1" }, { "ip": "2001:db8::1" }, { "ip": "203.0.113.2", "ipMode": "Proxy" }, {}]);
         catalog.service(WatchEvent::Put(json!({
@@ -208,6 +228,7 @@ mod tests {
     fn one_namespaces_addresses_do_not_displace_anothers() {
         let access = OutsideAccess { external_ips: vec!["198.18.0.0/15".parse().unwrap()], ..Default::default() };
         let mut catalog = Catalog::new(access, "n1".to_owned());
+        catalog.own_node(WatchEvent::Listed);
         let many = Vec::from_iter((0..MAX_ADDRESSES).map(|number| format!("198.18.{}.{}", number / 256, number % 256)));
         for (namespace, addresses) in [("greedy", json!(many)), ("shop", json!(["198.19.0.1"]))] {
             let metadata = json!({ "namespace": namespace, "name": "web" });

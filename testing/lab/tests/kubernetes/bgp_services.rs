@@ -96,11 +96,12 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     let [h1, h2] = [1, 2].map(|number| racks.lab.host(number));
     let address = host_addresses(1, 1)[0].to_string();
     let mut api = ApiServer::start_at(h1.namespace(), &h1.directory(), &address, &[WITHOUT_ACCOUNTS.to_owned()], "");
-    for (number, name) in [(1_u16, "h1"), (2, "h2")] {
+    let node = |number: u16| {
         let addresses = host_addresses(number.into(), number).map(|it| json!({ "type": "InternalIP", "address": it }));
-        let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": name }, "status": { "addresses": addresses } });
-        api.apply(&node).unwrap();
-    }
+        let metadata = json!({ "name": format!("h{number}") });
+        json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": { "addresses": addresses } })
+    };
+    [1, 2].into_iter().for_each(|number| _ = api.apply(&node(number)).unwrap());
     let kubeconfig = api.kubeconfig();
     let mut flags = chart_flags(h1, &h1.directory());
     flags.push(format!("--kubeconfig={}", kubeconfig.display()));
@@ -142,6 +143,16 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
     [h1, h2].into_iter().for_each(|host| wait_for_announced(host, ALL));
     racks.wait_for_route(balanced, 1);
     wait_until("the load balancer through the other node", || reaches(CLIENT, balanced));
+
+    for (labels, expected) in
+        [(json!({ "node.kubernetes.io/exclude-from-external-load-balancers": "" }), ""), (json!({}), ALL)]
+    {
+        let mut node = node(1);
+        node["metadata"]["labels"] = labels;
+        api.apply(&node).unwrap();
+        wait_for_announced(h1, expected);
+        wait_for_announced(h2, ALL);
+    }
 
     // The last step needs h2's cache, which is written up to 10 s after a change.
     let cache = h2.state().join("bgp-cache");
