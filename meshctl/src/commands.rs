@@ -69,7 +69,8 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Connectivity { command } => crate::connectivity::run(global, &client, command),
         Command::Flows(arguments) => crate::flows::run(global, &client, arguments),
         Command::Multicast => show(global, &client, table::multicast),
-        Command::Drain => drain::drain(global, &client),
+        Command::Drain { cancel: false } => drain::drain(global, &client),
+        Command::Drain { cancel: true } => drain::cancel(global, &client),
         Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),
         Command::Ipam { command: Some(IpamCommand::Check) } => show(global, &client, table::findings),
         Command::Ipam { command: Some(IpamCommand::Reclaim { dry_run }) } => {

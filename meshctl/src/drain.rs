@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use meshwork_api::client::Client;
-use meshwork_api::model::{Drain, Drained};
+use meshwork_api::model::{Done, Drain, Drained};
 
 use crate::cli::Global;
 use crate::output::print;
@@ -31,4 +31,10 @@ pub(crate) fn drain(global: &Global, client: &Client) -> anyhow::Result<bool> {
             reported = progress;
         }
     }
+}
+
+pub(crate) fn cancel(global: &Global, client: &Client) -> anyhow::Result<bool> {
+    let done: Done = client.post("/v1/drain/cancel", &Done {})?;
+    print(global.output, &done, |_, _| "this node is not draining, and leases addresses\n".to_owned())?;
+    Ok(true)
 }

@@ -357,7 +357,7 @@ pub struct Witness {
     pub state: PeerState,
 }
 
-/// `POST /v1/drain`: stops leasing until the daemon restarts, and transfers address blocks to peers as pods exit.
+/// `POST /v1/drain`: stops leasing until a cancellation or restart, and transfers address blocks to peers as pods exit.
 /// Idempotent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

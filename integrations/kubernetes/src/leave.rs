@@ -1,12 +1,12 @@
 //! The pre-stop hook. A node that is being deleted hands over its address blocks, so that peers need not wait to reclaim them.
-//! A rebooting node keeps them.
+//! A rebooting node keeps them, and a node whose deletion is cancelled returns to service.
 
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
-use meshwork_api::model::{Drain, Drained};
+use meshwork_api::model::{Done, Drain, Drained};
 use meshwork_kubernetes::Watch;
 use meshwork_migration::items;
 use serde_json::Value;
@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use crate::daemon_pods;
 use crate::error::ClusterError;
 use crate::flags::LeaveArgs;
+use crate::own_node::OwnNode;
 
 /// Taints that autoscalers put on nodes before deleting them.
 const DELETION_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
@@ -22,6 +23,8 @@ const DELETION_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter
 /// The two timeouts together must fit in the pod's termination grace period.
 const API_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Drains the daemon if the Node is deleted or about to be, unless it is a successor's, whose own pod will do that.
 pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), ClusterError> {
@@ -47,6 +50,24 @@ pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), Cluste
         }
     }
     Ok(())
+}
+
+/// Ends the daemon's drain when an autoscaler removes its taint. In an upgrade, the hook of an earlier release drains its
+/// successor. Never returns.
+pub(crate) async fn cancel_with_deletion(own: OwnNode, daemon: Daemon) {
+    let mut may_be_draining = false;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match own.get().map(|node| is_being_deleted(&node)) {
+            Some(true) => may_be_draining = true,
+            Some(false) if may_be_draining => {
+                let daemon = daemon.clone();
+                let cancelled = spawn_blocking(move || daemon.post::<_, Done>("/v1/drain/cancel", &Done {})).await;
+                may_be_draining = !matches!(cancelled, Ok(Ok(_)));
+            }
+            _ => {}
+        }
+    }
 }
 
 fn runs_daemon(pod: &Value) -> bool {

@@ -33,6 +33,7 @@ mod migration;
 mod network;
 mod objects;
 mod overflows;
+mod own_node;
 mod pod_network;
 mod prepare;
 mod rebuilt;

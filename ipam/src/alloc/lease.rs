@@ -250,7 +250,7 @@ pub enum LeaseError {
         sandbox: String,
     },
     /// The node is draining or drained.
-    #[error("this node is drained and grants no leases: start pods elsewhere, or restart meshd to use it again")]
+    #[error("this node is drained and grants no leases: start pods elsewhere, or run `meshctl drain --cancel`")]
     Leaving,
     /// The sandbox was released while it waited.
     #[error("the sandbox was released while its lease request was pending")]

@@ -244,6 +244,15 @@ impl Ipam {
         self.rebuild();
     }
 
+    /// Ends a drain, if there is one. Peers may be removing the node, so it confirms its blocks as it does after a restart.
+    /// Follow it with [`crate::Input::Tick`].
+    pub fn cancel_drain(&mut self) {
+        if self.drain.cancel() {
+            self.recovery.start(view!(self), 0);
+            self.publisher.mark_dirty();
+        }
+    }
+
     /// The prefixes of all pools.
     pub fn pool_prefixes(&self) -> impl Iterator<Item = Ipv4Net> {
         self.space.pools().iter().map(|(_, prefix)| prefix)

@@ -93,6 +93,8 @@ impl Ipam {
         if self.drain.is_active() {
             let blocker = self.diagnostics().drain_blocker(view, &self.donor);
             self.drain.reply(view, blocker.as_ref(), out);
+        } else {
+            self.drain.reply_cancelled(view, out);
         }
     }
 

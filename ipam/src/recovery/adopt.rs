@@ -86,10 +86,7 @@ fn outlasts_removal(view: &View<'_>, prefix: Ipv4Net, held: &HeldBlock) -> bool 
 
 /// The open transfers that this node committed without its witnesses, out of blocks that an interrupted removal left to it.
 /// Peers may have merged them, so forgetting one would leave its addresses to a recipient that never accepts them.
-fn unseen_transfers<'a>(
-    view: &View<'a>,
-    removers: &OwnershipRecord,
-) -> impl Iterator<Item = (Ipv4Net, &'a HeldBlock)> {
+fn unseen_transfers<'a>(view: &View<'a>, removers: &OwnershipRecord) -> impl Iterator<Item = (Ipv4Net, &'a HeldBlock)> {
     let parts = view.snapshot.parts.iter().map(|(prefix, held)| (*prefix, held));
     parts.filter(move |(prefix, held)| {
         let is_open = matches!(held.holding, BlockState::Given { acknowledged: false, .. });
@@ -97,7 +94,11 @@ fn unseen_transfers<'a>(
         let is_later = sources.peek().is_some()
             && sources.all(|block| (block.epoch, block.version) < (held.part.epoch, held.part.version));
         let is_seen = removers.given.iter().any(|open| overlap(open.prefix, *prefix));
-        is_open && is_later && !is_seen && !view.snapshot.is_uncommitted(*prefix) && outlasts_removal(view, *prefix, held)
+        is_open
+            && is_later
+            && !is_seen
+            && !view.snapshot.is_uncommitted(*prefix)
+            && outlasts_removal(view, *prefix, held)
     })
 }
 

@@ -13,7 +13,7 @@ use crate::view::View;
 /// How long an empty node waits to be replaced as a witness, which takes a few messages.
 const WITNESS_GRACE: Duration = Duration::from_secs(10);
 
-/// The progress of a drain. Only a restart ends it.
+/// The progress of a drain. A restart or a cancellation ends it.
 #[derive(Debug, Default)]
 pub(crate) struct Drain {
     active: bool,
@@ -26,6 +26,12 @@ impl Drain {
     pub(crate) fn request(&mut self, token: u64, deadline: Instant) {
         self.active = true;
         self.requests.push((token, deadline));
+    }
+
+    /// Returns whether there was a drain.
+    pub(crate) fn cancel(&mut self) -> bool {
+        self.empty_since = None;
+        std::mem::take(&mut self.active)
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -64,6 +70,12 @@ impl Drain {
             out.effects.push(Effect::Left { token: *token, outcome });
             false
         });
+    }
+
+    /// Fails the requests of a cancelled drain.
+    pub(crate) fn reply_cancelled(&mut self, view: &View<'_>, out: &mut Decision) {
+        let error = || LeaveError { addresses: view.ring.owned(), reason: "the drain was cancelled".to_owned() };
+        out.effects.extend(self.requests.drain(..).map(|(token, _)| Effect::Left { token, outcome: Err(error()) }));
     }
 
     pub(crate) fn poll_timeout(&self, now: Instant, donor: &Donor) -> Option<Instant> {

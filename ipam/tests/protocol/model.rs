@@ -69,6 +69,19 @@ fn a_majority_removes_the_dead_after_earlier_removals_are_forgotten() {
     run_generated(schedules().div_ceil(10), turnover);
 }
 
+#[test]
+fn a_cancelled_drain_causes_no_duplicate_and_loses_no_space() {
+    let stats = run_generated(schedules().div_ceil(10), |seed| {
+        let mut schedule = Schedule::generate(FaultModel::Safe, seed, 500);
+        for (index, step) in schedule.steps.iter_mut().enumerate().skip(20).step_by(20) {
+            let node = step.action.last_node();
+            step.action = if index % 40 == 0 { Action::Stay(node) } else { Action::Leave(node) };
+        }
+        Schedule { settings: if seed % 2 == 0 { Settings::STRICT } else { Settings::AVAILABLE }, ..schedule }
+    });
+    assert!(stats.transfers > 0 && stats.granted > 0, "{stats:?}");
+}
+
 /// A schedule in which two ephemeral nodes join at the start.
 fn with_ephemeral_nodes(seed: u64) -> Schedule {
     let mut schedule = Schedule::generate(FaultModel::Safe, seed, 500);

@@ -129,9 +129,13 @@ pub(crate) enum Command {
     },
     /// Stop leasing addresses and transfer this node's blocks to its peers
     ///
-    /// Blocks are transferred as their pods exit, even after --timeout expires. Restart meshd to use the node again.
-    #[command(after_help = examples(&["drain --timeout 10m"]))]
-    Drain,
+    /// Blocks are transferred as their pods exit, even after --timeout expires. A restart of meshd ends the drain.
+    #[command(after_help = examples(&["drain --timeout 10m", "drain --cancel"]))]
+    Drain {
+        /// End the drain, so that the node leases addresses again
+        #[arg(long)]
+        cancel: bool,
+    },
     /// List control links and unconnected targets
     Connections,
     /// Show the data path to each peer

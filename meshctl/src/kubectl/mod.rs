@@ -61,6 +61,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const USAGE: &str = "Usage: kubectl meshwork [--context CONTEXT] [--kubeconfig FILE] [--namespace NAMESPACE] [--node NODE] COMMAND\n\n\
     Run `meshctl COMMAND` on every node of the cluster, or on one. Commands that change state need --node.\n\
+    These options may also follow the command.\n\
     --namespace is where Meshwork is installed [default: that in the ClusterRoleBinding meshwork].";
 
 /// The plugin's command line.

@@ -91,6 +91,7 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/pools", get(super::pools::list).post(super::pools::create))
         .route("/v1/pools/remove", post(super::pools::remove))
         .route("/v1/drain", post(drain))
+        .route("/v1/drain/cancel", post(cancel_drain))
         .route("/v1/version", get(version))
         .route("/v1/events", get(streams::events))
         .route("/v1/connect", post(connect))
@@ -221,10 +222,19 @@ async fn ipam(State(services): State<Services>) -> Reply<Ipam> {
 }
 
 async fn trust(State(services): State<Services>) -> Reply<Done> {
-    if !services.allocator.input(Input::Trust) {
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "the allocator is busy", "try again"));
-    }
+    ensure_queued(services.allocator.input(Input::Trust))?;
     services.node.disk_trusted().await?;
+    Ok(Json(Done {}))
+}
+
+fn ensure_queued(is_queued: bool) -> Result<(), ApiError> {
+    let busy = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "busy", "the allocator is busy", "try again");
+    is_queued.then_some(()).ok_or_else(busy)
+}
+
+async fn cancel_drain(State(services): State<Services>) -> Reply<Done> {
+    ensure_queued(services.allocator.cancel_drain())?;
+    services.node.cancel_drain().await?;
     Ok(Json(Done {}))
 }
 

@@ -82,8 +82,16 @@ impl OwnAddress {
 
     pub(crate) fn drain(&mut self, mesh: &Mesh) {
         if !std::mem::replace(&mut self.is_draining, true) {
-            mesh.own_event(EventKind::Draining, "`meshctl drain`: no addresses are leased until meshd restarts");
+            mesh.own_event(
+                EventKind::Draining,
+                "`meshctl drain`: no addresses are leased until it is cancelled or meshd restarts",
+            );
         }
+    }
+
+    /// Returns whether the node was draining.
+    pub(crate) fn cancel_drain(&mut self) -> bool {
+        std::mem::take(&mut self.is_draining)
     }
 
     /// Why the node cannot lease addresses, or has none.
@@ -91,7 +99,10 @@ impl OwnAddress {
         let is_expected = ipam.state == IpamState::Ready || self.is_draining && ipam.state == IpamState::Waiting;
         let mut faults = Vec::from_iter((!is_expected).then(|| format!("addresses: {}", ipam.reason)));
         if self.is_draining {
-            faults.push("`meshctl drain` took this node out of service; restart meshd to use it again".to_owned());
+            faults.push(
+                "`meshctl drain` took this node out of service; run `meshctl drain --cancel` to use it again"
+                    .to_owned(),
+            );
         } else if self.addresses.is_empty() {
             faults.push("this node has no overlay address yet".to_owned());
         }

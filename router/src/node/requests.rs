@@ -216,6 +216,14 @@ impl Node {
         self.own.drain(&self.mesh);
     }
 
+    /// Records `meshctl drain --cancel`, and leases the overlay address again.
+    pub(crate) fn cancel_drain(&mut self) {
+        if self.own.cancel_drain() {
+            tracing::info!("the drain was cancelled; leasing addresses again");
+            tokio::spawn(super::lease_own_address(self.io.allocator.clone()));
+        }
+    }
+
     /// Records `meshctl ipam trust`.
     pub fn trusted(&self) {
         self.mesh.own_event(EventKind::DiskTrusted, "`meshctl ipam trust`: leasing without confirmation from peers");

@@ -74,6 +74,7 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/drain", "Stop leasing and transfer this node's blocks")
         .body::<model::Drain>()
         .returns::<model::Drained>();
+    api.post("/v1/drain/cancel", "End a drain and lease again; idempotent").returns::<model::Done>();
     api.get("/v1/pods", "List local leases").returns::<model::Leases>().watch::<event::PodChange>();
     api.post("/v1/pods", "Create a lease; idempotent").body::<model::FloatingLeaseRequest>().returns::<model::Lease>();
     api.post("/v1/pods/confirm", "Route a pod and wait until it is reachable")

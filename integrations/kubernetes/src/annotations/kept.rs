@@ -43,6 +43,8 @@ enum RequestError {
     Server(#[from] Box<kube::Error>),
     #[error("the API server did not answer")]
     Timeout,
+    #[error("it has been emptied, and is not restored yet")]
+    Emptied,
 }
 
 async fn request<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, RequestError> {
@@ -50,11 +52,18 @@ async fn request<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T,
 }
 
 /// Applies a change to the current ledger and returns the result.
-async fn update(config_maps: &Api<ConfigMap>, change: impl Fn(&mut Ledger)) -> Result<Ledger, RequestError> {
+async fn update(
+    shared: &Shared,
+    config_maps: &Api<ConfigMap>,
+    change: impl Fn(&mut Ledger),
+) -> Result<Ledger, RequestError> {
     let mut conflicts = 0;
     loop {
         let mut object = request(config_maps.get(KEPT_ADDRESSES)).await?;
         let before = Ledger::new(object.data.take().unwrap_or_default());
+        if shared.state.borrow().restores_ledger && !before.is_in_use() {
+            return Err(RequestError::Emptied);
+        }
         let mut after = before.clone();
         change(&mut after);
         if after == before {
@@ -94,10 +103,10 @@ pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
                 }
             }
         };
-        let updated = update(config_maps, record).await;
+        let updated = update(shared, config_maps, record).await;
         // A refused write must not keep pods from the addresses that are stored already.
         if matches!(updated, Err(RequestError::Server(_)))
-            && let Ok(ledger) = update(config_maps, |_| ()).await
+            && let Ok(ledger) = update(shared, config_maps, |_| ()).await
         {
             publish(shared, &ledger, &pods);
         }
@@ -177,7 +186,7 @@ pub(super) async fn release(shared: &Shared, config_maps: &Api<ConfigMap>, daemo
             continue;
         }
         for ((namespace, name), entries) in by_set {
-            if let Err(error) = release_unwanted(config_maps, &namespace, &name, entries).await {
+            if let Err(error) = release_unwanted(shared, config_maps, &namespace, &name, entries).await {
                 tracing::warn!(%error, namespace, name, "cannot check the kept addresses of a StatefulSet; retrying");
             }
             sleep(REQUEST_SPACING).await;
@@ -186,6 +195,7 @@ pub(super) async fn release(shared: &Shared, config_maps: &Api<ConfigMap>, daemo
 }
 
 async fn release_unwanted(
+    shared: &Shared,
     config_maps: &Api<ConfigMap>,
     namespace: &str,
     name: &str,
@@ -195,7 +205,7 @@ async fn release_unwanted(
     let set = request(sets.get_opt(name)).await?;
     entries.retain(|entry| !set.as_ref().is_some_and(|set| entry.is_wanted_by(set)));
     if !entries.is_empty() {
-        update(config_maps, |ledger| ledger.remove(&entries)).await?;
+        update(shared, config_maps, |ledger| ledger.remove(&entries)).await?;
         tracing::info!(namespace, name, addresses = entries.len(), "released kept addresses of a StatefulSet");
     }
     Ok(())

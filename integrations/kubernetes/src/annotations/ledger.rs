@@ -8,6 +8,8 @@ use meshwork_api::annotations::{KEEP_IP, KeptAddress, Owners, ordinal, parse_boo
 use meshwork_api::quota::may_hold;
 use meshwork_kubernetes::ObjectKey;
 
+use crate::objects::IN_USE;
+
 /// The size limit of a ConfigMap.
 const MAX_BYTES: usize = 1 << 20;
 
@@ -42,6 +44,11 @@ impl Ledger {
 
     pub(super) fn into_data(self) -> BTreeMap<String, String> {
         self.0
+    }
+
+    /// Whether it has ever had an entry, and has not been emptied since.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.0.contains_key(IN_USE)
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {

@@ -70,6 +70,8 @@ struct State {
     pods: BTreeMap<ObjectKey, LocalPod>,
     /// `None` before the first list.
     ledger: Option<Ledger>,
+    /// Whether this process has seen the ledger in use, and will therefore restore it after an emptying.
+    restores_ledger: bool,
     reserved: Reserved,
     owner_files: Directory,
     namespace_files: Directory,
@@ -120,9 +122,18 @@ pub(crate) async fn run(
     let (client, root) = (&connection.client, annotations::directory(&args.socket));
     let [owner_files, namespace_files, pod_files, name_files, kept_files] =
         [OWNERS, NAMESPACES, PODS, POD_NAMES, KEPT].map(|kind| Directory::new(root.join(kind)));
-    let (pods, ledger, reserved) = Default::default();
-    let state =
-        RefCell::new(State { pods, ledger, reserved, owner_files, namespace_files, pod_files, name_files, kept_files });
+    let (pods, ledger, restores_ledger, reserved) = Default::default();
+    let state = RefCell::new(State {
+        pods,
+        ledger,
+        restores_ledger,
+        reserved,
+        owner_files,
+        namespace_files,
+        pod_files,
+        name_files,
+        kept_files,
+    });
     let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new(), overflows };
 
     let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
@@ -239,17 +250,23 @@ impl Shared {
     }
 
     fn on_ledger(&self, event: WatchEvent<Value>) -> ControlFlow<()> {
-        let State { pods, ledger, owner_files, .. } = &mut *self.state.borrow_mut();
+        let State { pods, ledger, restores_ledger, owner_files, .. } = &mut *self.state.borrow_mut();
         let local_entries = |ledger: &Ledger| -> Vec<KeptAddress> {
             let keeping = pods.iter().filter(|(_, pod)| pod.keeps_address);
             keeping.map(|(key, pod)| ledger.lookup(key, pod.owner.as_deref())).collect()
         };
         // A list may skip a version that was read from the server.
+        let previous = ledger.clone();
         let (before, is_list) = (ledger.as_ref().map(local_entries), matches!(event, WatchEvent::Listed));
         match event {
             WatchEvent::Put(object) => *ledger = Some(Ledger::new(strings(&object["data"]))),
             WatchEvent::Gone(_) => *ledger = Some(Ledger::default()),
             WatchEvent::Listed => _ = ledger.get_or_insert_default(),
+        }
+        *restores_ledger |= ledger.as_ref().is_some_and(Ledger::is_in_use);
+        // The addresses stay their namespaces' and stay reserved until then.
+        if *restores_ledger && !ledger.as_ref().is_some_and(Ledger::is_in_use) {
+            *ledger = previous;
         }
         owner_files.put(KEPT, serde_json::json!(ledger.get_or_insert_default().owners()).to_string().into_bytes());
         self.files_changed.notify_one();

@@ -50,7 +50,9 @@ impl Plugins {
         let mut before = self.0.take().unwrap_or_default();
         let find = |name: &str| {
             let path = directory.join(name);
-            let metadata = path.metadata().ok().filter(|file| file.is_file() && file.mode() & 0o111 != 0)?;
+            // A link to another directory of the host works for the runtime, although this container cannot follow it.
+            let metadata = path.metadata().or_else(|_| path.symlink_metadata()).ok();
+            let metadata = metadata.filter(|file| !file.is_dir() && file.mode() & 0o111 != 0)?;
             let file = (metadata.ino(), metadata.size(), metadata.ctime());
             let known = before.remove(name).filter(|plugin| plugin.file == file);
             let is_retry = known.is_some();
@@ -121,6 +123,15 @@ mod tests {
 
     use super::*;
     use crate::files::{PROGRAM, put};
+
+    #[test]
+    fn a_link_that_only_the_host_can_follow_is_chained() {
+        let (directory, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+        let (_context, mut plugins) = (runtime.enter(), Plugins::default());
+        std::os::unix::fs::symlink(directory.path().join("unmounted/cni"), directory.path().join("portmap")).unwrap();
+        plugins.scan(directory.path(), &[]);
+        assert!(plugins.has("portmap") && !plugins.has("bandwidth"));
+    }
 
     #[test]
     fn only_versions_that_every_plugin_supports_are_offered() {

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Contents, DELAY_WITH_OLD_COPY, Object};
+use crate::error::ClusterError;
 use crate::flags::FollowArgs;
 use crate::secret::USED;
 
@@ -75,7 +76,7 @@ pub(crate) struct Keeper {
     /// Whether the Secret has lacked its secret since the copy was made. Any node may add keys to it then.
     was_empty: Arc<AtomicBool>,
     pub(crate) observed: watch::Sender<Observed>,
-    /// Why the object cannot be restored.
+    /// Why the object cannot be copied or restored.
     pub(crate) fault: watch::Sender<Option<String>>,
 }
 
@@ -125,14 +126,21 @@ impl Keeper {
             if self.object.restored(&found, &self.copy).is_none() {
                 let foreign =
                     self.object.foreign_key(&found, &self.copy).filter(|_| self.was_empty.load(Ordering::Relaxed));
+                let daemon = daemon.borrow().clone();
+                let remembered = if foreign.is_some() { Ok(true) } else { self.remember(&found, &daemon) };
+                is_settled = matches!(remembered, Ok(true));
+                let unsaved = remembered.err().map(|error| {
+                    format!(
+                        "cannot save this node's copy of {}: {error}; free space in the state directory",
+                        self.object.name()
+                    )
+                });
                 self.fault.send_replace(foreign.map(|key| {
                     format!(
                         "the Secret meshwork was emptied and then filled with a different `{key}`; if you did that, restart the \
                          DaemonSet, and otherwise delete that key and the key `secret`, and look for a compromised node"
                     )
-                }));
-                let daemon = daemon.borrow().clone();
-                is_settled = foreign.is_some() || self.remember(&found, &daemon);
+                }).or(unsaved));
                 continue;
             }
             is_settled = false;
@@ -153,7 +161,7 @@ impl Keeper {
     }
 
     /// Saves a copy once the daemon shows that the contents are those of its mesh. Returns false until then.
-    fn remember(&mut self, found: &Contents, daemon: &DaemonState) -> bool {
+    fn remember(&mut self, found: &Contents, daemon: &DaemonState) -> Result<bool, ClusterError> {
         let is_confirmed = match self.object {
             Object::Secret => {
                 let used = found.decoded(USED).and_then(|text| Secret::parse_hex(text.trim()).ok());
@@ -165,11 +173,9 @@ impl Keeper {
         if is_confirmed {
             (self.copy, self.is_current) = (self.object.copy_of(found), true);
             self.was_empty.store(false, Ordering::Relaxed);
-            if let Some(Err(error)) = self.copies.as_deref().map(|copies| self.object.save(copies, &self.copy)) {
-                tracing::warn!(%error, "cannot save the copy of {}, so it lasts only until this container ends", self.object.name());
-            }
+            self.copies.iter().try_for_each(|copies| self.object.save(copies, &self.copy))?;
         }
-        is_confirmed
+        Ok(is_confirmed)
     }
 
     async fn restore(&self) {

@@ -28,7 +28,7 @@ use crate::token;
 pub(crate) const COPIES: &str = "object-copies";
 
 /// A key that stays in the ledger of kept addresses when its last entry is released, and so tells that from an emptying.
-const IN_USE: &str = "in-use";
+pub(crate) const IN_USE: &str = "in-use";
 
 /// A node whose copy is from its disk or missing lets the nodes with a current one write first.
 const DELAY_WITH_OLD_COPY: Duration = Duration::from_secs(5);

@@ -1,16 +1,14 @@
 //! Maintains the Node's `NetworkUnavailable` condition, which blocks scheduling while it is true. Cloud controllers and a
 //! kubelet that registers again also write it, so it is watched and reasserted.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
-use kube::{Api, Client};
-use meshwork_kubernetes::{Monitor, Watch, WatchEvent};
+use kube::api::Patch;
+use meshwork_migration::items;
 use serde_json::{Value, json};
-use tokio::sync::watch;
+
+use crate::own_node::OwnNode;
 
 pub(crate) const TYPE: &str = "NetworkUnavailable";
 pub(crate) const READY: &str = "MeshworkIsReady";
@@ -20,11 +18,7 @@ pub(crate) const NOT_READY: &str = "MeshworkIsNotReady";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct NodeCondition {
-    /// Untyped, so that other conditions cannot make the response undecodable.
-    nodes: Api<DynamicObject>,
-    node: String,
-    /// The condition in the cluster, or null. `None` without a Node.
-    observed: watch::Receiver<Option<Value>>,
+    node: OwnNode,
     /// The readiness and time of the last attempt to write it.
     attempt: Option<(bool, Instant)>,
     /// The last message written. A message alone is not reasserted.
@@ -32,23 +26,14 @@ pub(super) struct NodeCondition {
 }
 
 impl NodeCondition {
-    pub(super) fn watch(client: Client, monitor: &Monitor, node: &str) -> Self {
-        let nodes = Api::all_with(client, &ApiResource::erase::<Node>(&()));
-        let (sender, observed) = watch::channel(None);
-        let listener = move |event: WatchEvent<Value>| {
-            match event {
-                WatchEvent::Put(node) => {
-                    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-                    sender.send_replace(Some(conditions.find(|one| one["type"] == TYPE).cloned().unwrap_or_default()));
-                }
-                WatchEvent::Gone(_) => _ = sender.send_replace(None),
-                WatchEvent::Listed => {}
-            }
-            ControlFlow::Continue(())
-        };
-        let own = Watch::new(nodes.clone()).object(node).fields(&["status.conditions"]).monitored(monitor);
-        meshwork_supervisor::spawn("Node condition watch", own.run(listener));
-        Self { nodes, node: node.to_owned(), observed, attempt: None, message: String::new() }
+    pub(super) const fn new(node: OwnNode) -> Self {
+        Self { node, attempt: None, message: String::new() }
+    }
+
+    /// The condition in the cluster, or null. `None` without a Node.
+    fn observed(&self) -> Option<Value> {
+        let node = self.node.get()?;
+        Some(items(&node["status"]["conditions"]).find(|one| one["type"] == TYPE).cloned().unwrap_or_default())
     }
 
     pub(super) async fn reconcile(&mut self, ready: bool, message: &str) {
@@ -57,7 +42,7 @@ impl NodeCondition {
 
     /// Clears the condition if Meshwork set it. flannel and Weave Net clear it only when they start.
     pub(super) async fn withdraw(&mut self) {
-        let is_ours = self.observed.borrow().as_ref().is_some_and(|observed| observed["reason"] == NOT_READY);
+        let is_ours = self.observed().is_some_and(|observed| observed["reason"] == NOT_READY);
         if is_ours {
             self.write(true, "MeshworkIsNotInUse", "New pods on this node use the previous pod network").await;
         }
@@ -65,7 +50,7 @@ impl NodeCondition {
 
     async fn write(&mut self, ready: bool, reason: &str, message: &str) {
         let status = if ready { "False" } else { "True" };
-        let Some(observed) = self.observed.borrow().clone() else { return };
+        let Some(observed) = self.observed() else { return };
         let is_transition = observed["status"] != status;
         // The causes of an outage contain durations, which change in every pass.
         let has_news = self.attempt.is_none() || ready && self.message != message;
@@ -81,8 +66,8 @@ impl NodeCondition {
             condition["lastTransitionTime"] = now.into();
         }
         let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
-        match self.nodes.patch_status(&self.node, &PatchParams::default(), &patch).await {
-            Ok(_) => message.clone_into(&mut self.message),
+        match self.node.patch_status(&patch).await {
+            Ok(()) => message.clone_into(&mut self.message),
             Err(error) => tracing::warn!(%error, "failed to update the Node's NetworkUnavailable condition"),
         }
     }

@@ -50,7 +50,8 @@ use crate::network::{self, Installer};
 use crate::objects::Object;
 use crate::objects::keeper::{DaemonState, Keeper};
 use crate::overflows::{Overflows, Source};
-use crate::{room, services};
+use crate::own_node::OwnNode;
+use crate::{leave, room, services};
 
 /// Interval between passes. A Node change triggers one immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -106,10 +107,12 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
     secret.watch();
     ring.watch();
     let outputs = annotations::Outputs { ledger: addresses.observed.clone(), ..Default::default() };
-    let (state, findings, making_way): (watch::Sender<DaemonState>, watch::Sender<Findings>, watch::Sender<_>) =
-        Default::default();
+    let (state, findings): (watch::Sender<DaemonState>, watch::Sender<Findings>) = Default::default();
+    let [making_way, label_fault] = <[watch::Sender<_>; 2]>::default();
     let sources = health::Sources {
-        faults: [&outputs.fault, &secret.fault, &ring.fault, &addresses.fault].map(watch::Sender::subscribe).into(),
+        faults: [&outputs.fault, &secret.fault, &ring.fault, &addresses.fault, &label_fault]
+            .map(watch::Sender::subscribe)
+            .into(),
         making_way: making_way.subscribe(),
         secrets: findings.subscribe(),
         overflows: outputs.overflows.clone(),
@@ -120,10 +123,12 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
     for keeper in [secret, ring, addresses] {
         meshwork_supervisor::spawn("mesh object keeper", keeper.run(state.subscribe()));
     }
-    let room = room::run(client.clone(), monitor.clone(), args.place.clone(), outputs.usage.subscribe(), making_way);
+    let (own, usage) = (OwnNode::watch(client.clone(), &monitor, &args.place.node), outputs.usage.subscribe());
+    meshwork_supervisor::spawn("drain cancellation", leave::cancel_with_deletion(own.clone(), daemon.clone()));
+    let room = room::run(client.clone(), own.clone(), args.place.clone(), usage, [making_way, label_fault]);
     meshwork_supervisor::spawn("full node label", room);
     tokio::select! {
-        result = follow(client.clone(), monitor.clone(), args.clone(), state, sources) => result,
+        result = follow(client.clone(), monitor.clone(), args.clone(), own, state, sources) => result,
         () = annotations::run(&connection, &monitor, &args, daemon, outputs) => {
             Err(std::io::Error::other("the annotation watches stopped").into())
         }
@@ -134,6 +139,7 @@ async fn follow(
     client: Client,
     monitor: Monitor,
     args: FollowArgs,
+    own: OwnNode,
     state: watch::Sender<DaemonState>,
     mut sources: health::Sources,
 ) -> Result<(), ClusterError> {
@@ -159,7 +165,7 @@ async fn follow(
         ),
     );
     let (mut terminated, mut reporter) =
-        (signal(SignalKind::terminate())?, Reporter::new(client.clone(), &monitor, &args.place.node));
+        (signal(SignalKind::terminate())?, Reporter::new(client.clone(), own, &args.place.node));
     let daemon = Daemon::new(&args.socket).with_timeout(DAEMON_TIMEOUT);
     let events = overflows.clone().publish(client.clone(), args.place.node.clone(), daemon.clone());
     meshwork_supervisor::spawn("overflow events", events);

@@ -8,10 +8,10 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter as Author};
 use kube::{Api, Client, Resource};
 use meshwork_api::client::ClientError;
 use meshwork_api::model::{Lease, Status};
-use meshwork_kubernetes::Monitor;
 
 use super::condition::NodeCondition;
 use crate::error::has_code;
+use crate::own_node::OwnNode;
 
 /// Time allowed for a daemon restart before scheduling to this node is blocked.
 const UNREADY_GRACE: Duration = Duration::from_secs(30);
@@ -37,12 +37,12 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(client: Client, monitor: &Monitor, node: &str) -> Self {
+    pub(super) fn new(client: Client, own: OwnNode, node: &str) -> Self {
         let author = Author { controller: "meshwork".into(), instance: Some(node.to_owned()) };
         let recorder = Recorder::new(client.clone(), author);
         let node = node.to_owned();
         Self {
-            condition: NodeCondition::watch(client.clone(), monitor, &node),
+            condition: NodeCondition::new(own),
             client,
             node,
             recorder,

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::Patch;
 use kube::{Api, Client};
-use meshwork_kubernetes::{Monitor, ObjectKey, Watch, WatchEvent};
+use meshwork_kubernetes::{ObjectKey, Watch, WatchEvent};
 use meshwork_migration::items;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -23,7 +23,9 @@ use tokio::time::{sleep, timeout};
 
 use self::usage::Usage;
 use crate::daemon_pods;
+use crate::error::ClusterError;
 use crate::flags::NodeArgs;
+use crate::own_node::OwnNode;
 
 /// Its value is the Node's UID, so that no two Nodes share a topology.
 const FULL_LABEL: &str = "meshwork/full-node";
@@ -43,23 +45,19 @@ const LABEL_HOLD: Duration = Duration::from_secs(60);
 const MAKING_WAY: &str =
     "this node has no room for a second meshwork pod, so the rollout restarts meshd in place; wait for it";
 
-/// Never returns. `making_way` receives the reason why this pod must turn unready.
+/// Never returns. `making_way` receives the reason why this pod must turn unready, and `fault` why the label is wrong.
 pub(crate) async fn run(
     client: Client,
-    monitor: Monitor,
+    own: OwnNode,
     place: NodeArgs,
     usage: watch::Receiver<Usage>,
-    making_way: watch::Sender<Option<String>>,
+    [making_way, fault]: [watch::Sender<Option<String>>; 2],
 ) {
-    let nodes = Api::<DynamicObject>::all_with(client.clone(), &ApiResource::erase::<Node>(&()));
-    let own = watch_node(&nodes, &monitor, &place.node);
-    let (mut successors, mut full_at, mut has_failed) = (None, None, false);
+    let (mut successors, mut full_at) = (None, None);
     loop {
         sleep(POLL_INTERVAL).await;
-        let node = own.borrow().clone();
-        let Some(is_full) = usage.borrow().is_full(&node["status"]["allocatable"]).filter(|_| !node.is_null()) else {
-            continue;
-        };
+        let Some(node) = own.get() else { continue };
+        let Some(is_full) = usage.borrow().is_full(&node["status"]["allocatable"]) else { continue };
         let label = &node["metadata"]["labels"][FULL_LABEL];
         // Only labelled nodes watch unscheduled pods, because every such node receives all of them.
         successors =
@@ -81,14 +79,15 @@ pub(crate) async fn run(
             if is_full { Some(Instant::now()) } else { full_at.filter(|at| at.elapsed() < LABEL_HOLD && !is_awaited) };
         let wanted = if full_at.is_some() { &node["metadata"]["uid"] } else { &Value::Null };
         if label == wanted {
+            fault.send_replace(None);
             continue;
         }
-        // The role covers only the status subresource, which accepts labels too.
         let patch = Patch::Merge(json!({ "metadata": { "labels": { FULL_LABEL: wanted } } }));
-        let patched = timeout(REQUEST_TIMEOUT, nodes.patch_status(&place.node, &PatchParams::default(), &patch)).await;
-        if let Ok(Err(error)) = patched {
-            if !std::mem::replace(&mut has_failed, true) {
-                tracing::warn!(%error, "cannot update the Node's label {FULL_LABEL}, so a rollout may evict a pod or wait; retrying");
+        if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, own.patch_status(&patch)).await {
+            let error = ClusterError::request("update the Node's label meshwork/full-node")(error);
+            // The watches report an outage.
+            if !error.is_outage() {
+                fault.send_replace(Some(format!("{error}; until then, a rollout may evict a pod or wait")));
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -103,22 +102,6 @@ async fn is_promising(client: &Client, namespace: &str, revision: &str) -> bool 
     let is_ready =
         |pod: &Value| items(&pod["status"]["conditions"]).any(|one| one["type"] == "Ready" && one["status"] == "True");
     tried.is_ok_and(|tried| tried.is_empty() || tried.iter().any(is_ready))
-}
-
-/// Null while there is no Node.
-fn watch_node(nodes: &Api<DynamicObject>, monitor: &Monitor, name: &str) -> watch::Receiver<Value> {
-    let (sender, node) = watch::channel(Value::Null);
-    let listener = move |event: WatchEvent<Value>| {
-        match event {
-            WatchEvent::Put(node) => _ = sender.send_replace(node),
-            WatchEvent::Gone(_) => _ = sender.send_replace(Value::Null),
-            WatchEvent::Listed => {}
-        }
-        ControlFlow::Continue(())
-    };
-    let own = Watch::new(nodes.clone()).object(name).fields(&["metadata.uid", "metadata.labels", "status.allocatable"]);
-    meshwork_supervisor::spawn("Node capacity watch", own.monitored(monitor).run(listener));
-    node
 }
 
 /// The daemon pods that wait for this node.

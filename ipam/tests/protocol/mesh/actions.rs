@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use meshwork_ipam::{Init, Input, LocalRecord};
+use meshwork_ipam::{Init, Input, Ipam, LocalRecord};
 use meshwork_wire::MemberState;
 
 use super::World;
@@ -63,6 +63,14 @@ impl World {
             Action::Remove { by, peer } => self.remove_unforced(kind, by, peer),
             Action::Force { by, peer } => self.remove_by_force(by, peer),
             Action::Leave(node) => self.leave(node, Duration::from_secs(20)),
+            Action::Stay(node) => {
+                let drains = |node: &usize| self.nodes[*node].leaves && self.nodes[*node].is_running();
+                if let Some(node) = self.from(node).find(drains) {
+                    self.nodes[node].leaves = false;
+                    self.nodes[node].ipam.iter_mut().for_each(Ipam::cancel_drain);
+                    self.input(node, Input::Tick);
+                }
+            }
             Action::Trust(node) => {
                 if !self.nodes[node].may_be_removed && !self.nodes[node].is_rolled_back {
                     self.input(node, Input::Trust);

@@ -72,6 +72,8 @@ pub enum Action {
         peer: usize,
     },
     Leave(usize),
+    /// Cancels the drain of the first draining node from this index.
+    Stay(usize),
     /// `meshctl ipam trust` on a node that was never removed or rolled back.
     Trust(usize),
     BackUp(usize),
@@ -88,7 +90,7 @@ impl Action {
             Remove { by, peer } | Force { by, peer } => by.max(peer),
             Lease { node, .. } | Release { node, .. } | Reconcile(node) | Leave(node) | Trust(node) => node,
             Kill(node) | PowerOff(node) | PowerCycle(node) | Start(node) | Freeze(node) | Thaw(node) => node,
-            JoinEphemeral(node) => node,
+            JoinEphemeral(node) | Stay(node) => node,
             Join(node) | Destroy(node) | ExpectMember(node) | Partition(node) | BackUp(node) | RollBack(node) => node,
         }
     }

@@ -116,6 +116,7 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         Request::Write { reply, .. } => drop(reply.send(Err(StoreError::Busy))),
         Request::Handover(handover) => drop(handover.lent.send(Err(LeaseError::Storage(reason())))),
         request @ (Request::Input(_)
+        | Request::CancelDrain
         | Request::CatchUp { .. }
         | Request::Above(_)
         | Request::SmallBlockPeers(_)

@@ -265,6 +265,11 @@ impl Allocator {
         answer.await.unwrap_or_else(|_| Err(left(gone())))
     }
 
+    /// Queues the end of a drain. Returns false if the queue is full.
+    pub(crate) fn cancel_drain(&self) -> bool {
+        self.requests.try_send(Request::CancelDrain).is_ok()
+    }
+
     fn request(&self, request: Request) -> Result<(), LeaseError> {
         self.requests.try_send(request).map_err(|error| match error {
             TrySendError::Full(_) => LeaseError::Storage("the allocator is busy; try again".into()),

@@ -40,6 +40,7 @@ pub(super) enum Request {
     ReleaseUnchanged { lease: Lease, reply: oneshot::Sender<Result<Vec<Lease>, LeaseError>> },
     Remove { peer: PeerId, force: bool, deadline: Instant, reply: oneshot::Sender<Result<u64, RemovalError>> },
     Leave { deadline: Instant, reply: oneshot::Sender<Result<(), LeaveError>> },
+    CancelDrain,
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     SmallBlockPeers(BTreeSet<PeerId>),
@@ -232,6 +233,10 @@ impl Worker {
             Request::Leave { deadline, reply } => {
                 let token = self.token(Reply::Leave(reply));
                 self.decide(Input::Leave { token, deadline });
+            }
+            Request::CancelDrain => {
+                self.ipam.cancel_drain();
+                self.decide(Input::Tick);
             }
             Request::Pools { table, catalog, reply } => {
                 self.set_pools(table);

@@ -4,10 +4,10 @@ use meshwork_api::model::Status;
 use meshwork_lab::Host;
 
 use super::{SMALL_COUNT, answers, lease, owners, small};
-use crate::support::wait_until;
+use crate::support::{wait_until, wait_until_healthy};
 
 #[test]
-fn a_drained_host_transfers_its_blocks_after_its_last_pod_and_rejoins_on_restart() {
+fn a_drained_host_transfers_its_blocks_after_its_last_pod_and_rejoins_on_restart_or_cancellation() {
     let lab = small("odrain", 3).up().unwrap();
     let (other, node) = (lab.host(1), lab.host(3));
     let (last, witness) = (node.pod("last").unwrap(), other.pod("witness").unwrap());
@@ -26,6 +26,13 @@ fn a_drained_host_transfers_its_blocks_after_its_last_pod_and_rejoins_on_restart
         let owners = owners(other);
         !owners.contains_key("h3") && owners.values().sum::<u64>() == SMALL_COUNT as u64 + 2
     });
+
+    node.meshctl(&["drain", "--cancel"]).unwrap();
+    wait_until_healthy(node);
+    let again = node.pod("again").unwrap();
+    wait_until("the new pod", || answers(&witness, again.ipv4().unwrap()));
+    again.detach().unwrap();
+    assert_eq!(drain(node, "20").0, Some(0));
 
     node.restart().unwrap();
     wait_until("the node in use again", || lease(node, "next", None).is_ok());

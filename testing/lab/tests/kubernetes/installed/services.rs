@@ -44,7 +44,32 @@ pub(crate) fn are_reached_from_outside(cluster: &Cluster<'_>, lab: &Lab) {
         .unwrap();
     }
     assert_eq!(ask(3, LOCAL_PORT), None, "no pod of the third node is there");
+    a_host_port_is_an_endpoint_only_for_other_nodes(cluster, lab);
     cluster.kubectl(&["delete", "pod,service", "-l", "app=mirror", "--wait"]);
+}
+
+/// A node translates a connection's destination only once, with kube-proxy in either mode as with the service proxy.
+fn a_host_port_is_an_endpoint_only_for_other_nodes(cluster: &Cluster<'_>, lab: &Lab) {
+    let metadata =
+        json!({ "name": "host-port", "labels": { "app": "mirror", "kubernetes.io/service-name": "host-port" } });
+    cluster.apply(
+        &json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "ports": [{ "port": 80 }] } }),
+    );
+    let address = cluster.kubectl(&["get", "service/host-port", "-o", "jsonpath={.spec.clusterIP}"]);
+    let reaches =
+        |node| lab.host(node).exec(["socat", "-u", &format!("TCP:{address}:80,connect-timeout=2"), "-"]).is_ok();
+    for (node, other) in [(1, 2), (2, 1)] {
+        cluster.apply(&json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata, "addressType": "IPv4",
+            "ports": [{ "name": "", "port": HOST_PORT }], "endpoints": [{ "addresses": [lab.host(node).underlay()[0]] }],
+        }));
+        eventually(TIMEOUT, "the host port from the other node alone", || {
+            let reached = [reaches(other), reaches(node)];
+            Ok(if reached == [true, false] { Progress::Done(()) } else { Progress::Missing(format!("{reached:?}")) })
+        })
+        .unwrap();
+    }
+    cluster.kubectl(&["delete", "endpointslice/host-port"]);
 }
 
 fn mirror(node: &str) -> Value {

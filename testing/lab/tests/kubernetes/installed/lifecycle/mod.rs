@@ -1,5 +1,6 @@
 //! What happens to an installation after its first day: Helm upgrades, service meshes, autoscalers, restores and rebuilds.
 
+mod egress;
 mod objects;
 mod rollouts;
 
@@ -38,6 +39,8 @@ fn a_rollout_applies_settings_and_spares_workloads_and_chained_plugins() {
     let lab = Lab::build("rollouts").unwrap().hosts(3).without_daemons().unwrap();
     let cluster = install(&lab);
     rollouts::a_change_of_settings_rolls(&cluster, &lab);
+    rollouts::a_drain_ends_with_the_taint(&cluster, &lab);
+    egress::is_restricted_on_a_new_installation(&cluster, &lab);
     rollouts::outdated_and_invalid_settings_are_reported(&cluster);
     rollouts::a_broken_release_stops_at_the_first_full_node(&cluster, &lab);
 }

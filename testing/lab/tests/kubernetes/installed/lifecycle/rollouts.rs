@@ -3,7 +3,7 @@
 use std::time::Duration;
 use std::{fs, thread};
 
-use meshwork_api::model::Status;
+use meshwork_api::model::{Drain, Drained, Status};
 use meshwork_lab::Lab;
 use serde_json::{Value, json};
 
@@ -64,6 +64,17 @@ pub(super) fn a_change_of_settings_rolls(cluster: &Cluster<'_>, lab: &Lab) {
     run(cluster, "kubectl delete pod tenant");
     wait_for_passing_check(cluster);
     assert_pods_reach_each_other(cluster, "10.244.");
+}
+
+/// Drains as the hook of an earlier release does in an upgrade.
+pub(super) fn a_drain_ends_with_the_taint(cluster: &Cluster<'_>, lab: &Lab) {
+    run(cluster, "kubectl taint node h2 karpenter.sh/disrupted:NoSchedule");
+    assert!(!lab.host(2).api().post::<_, Drained>("/v1/drain", &Drain { patience_s: 5.0 }).unwrap().drained);
+    wait_for_failed_check(cluster, "took this node out of service");
+    run(cluster, "kubectl taint node h2 karpenter.sh/disrupted-");
+    start_pod(cluster, "after-scale-down", "h2", &json!({}));
+    run(cluster, "kubectl delete pod after-scale-down");
+    wait_for_passing_check(cluster);
 }
 
 pub(super) fn outdated_and_invalid_settings_are_reported(cluster: &Cluster<'_>) {
