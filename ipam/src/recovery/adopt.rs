@@ -14,7 +14,7 @@ use crate::ownership::record::{Block, OwnershipRecord, Receipt};
 use crate::ownership::witness::generation_after_removal;
 use crate::ownership::writer::{RecordWriter, store_record};
 use crate::ring::interval::IntervalSet;
-use crate::ring::prefix::{overlap, span, without};
+use crate::ring::prefix::{overlap, remainder, span, without};
 use crate::snapshot::{BlockState, Change, HeldBlock, LocalRecord, Snapshot};
 use crate::view::View;
 
@@ -43,7 +43,7 @@ pub(super) fn adopt_record(
     };
     warn!(round = latest.ballot.round, "adopting a later ownership record from this node's witnesses");
     let (mut new, receipts) = match was_removed {
-        true if ring_shows_removal(view, latest) && latest.fits_with(&local.deed) => {
+        true if shows_what_was_taken(view, latest) && latest.fits_with(&local.deed) => {
             unlisted(view.snapshot, latest, &local.deed, |prefix, held| outlasts_removal(view, prefix, held))
         }
         true => Default::default(),
@@ -77,6 +77,13 @@ fn ring_shows_removal(view: &View<'_>, removers: &OwnershipRecord) -> bool {
     !view.is_strict() && view.peers.removal_ballot(view.me).is_some_and(|ballot| ballot >= removers.ballot)
 }
 
+/// Whether the node can keep the blocks that the remover's record does not list. An interrupted removal still lists what it
+/// was taking, and no peer would ever own the rest.
+fn shows_what_was_taken(view: &View<'_>, removers: &OwnershipRecord) -> bool {
+    let is_interrupted = !removers.owned.is_empty() || !removers.given.is_empty();
+    ring_shows_removal(view, removers) || is_interrupted && !view.is_strict()
+}
+
 /// Whether a returning node keeps a block that the remover's record does not list. A transfer that the remover has
 /// reclaimed is dropped, because its refusal would take the block back.
 fn outlasts_removal(view: &View<'_>, prefix: Ipv4Net, held: &HeldBlock) -> bool {
@@ -90,15 +97,10 @@ fn unseen_transfers<'a>(view: &View<'a>, removers: &OwnershipRecord) -> impl Ite
     let parts = view.snapshot.parts.iter().map(|(prefix, held)| (*prefix, held));
     parts.filter(move |(prefix, held)| {
         let is_open = matches!(held.holding, BlockState::Given { acknowledged: false, .. });
-        let mut sources = removers.owned.iter().filter(|block| overlap(block.prefix, *prefix)).peekable();
-        let is_later = sources.peek().is_some()
+        let mut sources = removers.owned.iter().filter(|block| overlap(block.prefix, *prefix));
+        let is_later = remainder(*prefix, sources.clone().map(|block| block.prefix)).is_empty()
             && sources.all(|block| (block.epoch, block.version) < (held.part.epoch, held.part.version));
-        let is_seen = removers.given.iter().any(|open| overlap(open.prefix, *prefix));
-        is_open
-            && is_later
-            && !is_seen
-            && !view.snapshot.is_uncommitted(*prefix)
-            && outlasts_removal(view, *prefix, held)
+        is_open && is_later && !view.snapshot.is_uncommitted(*prefix) && outlasts_removal(view, *prefix, held)
     })
 }
 

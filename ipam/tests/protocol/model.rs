@@ -103,6 +103,12 @@ fn blocks_that_a_node_received_after_its_removal_are_reclaimed() {
     replay(with_ephemeral_nodes(918_273_645_506));
 }
 
+/// In this schedule an ephemeral node receives a block while the other side of a partition starts to remove it.
+#[test]
+fn an_interrupted_removal_loses_no_block_that_it_did_not_know() {
+    replay(with_ephemeral_nodes(7_024_891_355_841_490));
+}
+
 /// In this schedule a draining node without blocks declines a transfer, and is then asked about it again.
 #[test]
 fn a_transfer_that_a_node_without_blocks_declines_returns_to_its_donor() {
