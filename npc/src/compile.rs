@@ -7,7 +7,7 @@ pub(crate) use peers::name;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::connectivity::policies_for;
-use crate::node_egress::{ClusterDns, DNS_PORT, NODE_DNS};
+use crate::node_egress::{DNS_PORT, NODE_DNS, NodeEgress};
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, PolicyName, Ports, Rule};
@@ -30,11 +30,12 @@ pub fn compile(world: &World, links: &BTreeMap<String, PodName>) -> Ruleset {
         }
     }
     let node = links.values().find_map(|name| world.nodes.get(world.pods.get(name)?.node.as_ref()?));
-    let (dns, mut ruleset) = (world.restricts_node_egress().then(|| ClusterDns::new(world, node)), Ruleset::default());
-    if dns.is_some() {
+    let (restricted, mut ruleset) = (NodeEgress::new(world, node), Ruleset::default());
+    if restricted.is_some() {
         ruleset.restrict_node_egress();
     }
-    let mut compiler = Compiler { all: Index::new(world), node, dns, staged: false, chains: HashMap::new(), ruleset };
+    let (all, chains) = (Index::new(world), HashMap::new());
+    let mut compiler = Compiler { all, node, restricted, staged: false, for_queries: false, chains, ruleset };
     for (link, name) in links {
         let rules = match world.pods.get_key_value(name) {
             Some((name, pod)) => {
@@ -67,9 +68,11 @@ struct Compiler<'a> {
     /// The node that has the links.
     node: Option<&'a Node>,
     /// Set if egress to that node is restricted.
-    dns: Option<ClusterDns<'a>>,
+    restricted: Option<NodeEgress<'a>>,
     /// Whether a staged (dry-run) chain is being compiled.
     staged: bool,
+    /// Whether a chain for queries to the node's DNS server is being compiled.
+    for_queries: bool,
     chains: HashMap<Profile, Option<String>>,
     ruleset: Ruleset,
 }
@@ -108,8 +111,19 @@ impl<'a> Compiler<'a> {
         if let Some(chain) = self.chains.get(&profile) {
             return chain.clone();
         }
-        let last = self.last(&tiers, direction, &profile.ports);
-        let chain = self.first(&tiers.admin, direction, &profile.ports, last);
+        let separates_queries = direction == Direction::Egress && self.restricted.is_some();
+        let mut compile = |for_queries| {
+            self.for_queries = for_queries;
+            let last = self.last(&tiers, direction, &profile.ports);
+            self.first(&tiers.admin, direction, &profile.ports, last)
+        };
+        let chain = if separates_queries {
+            let [queries, others] = [true, false].map(|it| compile(it).map_or(Verdict::Accept, Verdict::Continue));
+            let queries = Step { peer: PeerMatch::In(NODE_DNS.to_owned()), ..always(queries, Counter::Nothing) };
+            self.add(direction, vec![queries, always(others, Counter::Nothing)])
+        } else {
+            compile(false)
+        };
         self.chains.insert(profile, chain.clone());
         chain
     }
@@ -124,7 +138,7 @@ impl<'a> Compiler<'a> {
             self.steps(&tiers.namespaced, direction, ports, &Verdict::Accept, &mut steps);
             let isolating = tiers.namespaced.iter().map(|(name, _)| (*name).clone()).collect();
             let isolation = always(Verdict::Deny, Counter::Isolation(isolating, direction));
-            if direction == Direction::Egress && self.ruleset.restricts_node_egress() {
+            if direction == Direction::Egress && self.restricted.is_some() {
                 steps.push(Step { peer: PeerMatch::In(THIS_HOST.to_owned()), ..isolation.clone() });
             } else if direction == Direction::Egress {
                 // Isolation exempts the pod's own node, and must not thereby lift a Baseline rule for it.
@@ -178,7 +192,7 @@ impl<'a> Compiler<'a> {
                     steps.extend(matches.into_iter().map(step));
                 };
                 add(self.fail_closed_matches(rule, direction, ports), &Verdict::Deny);
-                add(self.matches(rule, direction, ports), &verdict);
+                add(self.all_matches(rule, direction, ports), &verdict);
             }
         }
     }
@@ -193,15 +207,25 @@ impl<'a> Compiler<'a> {
         };
         let ports = port_matches(rule, direction, own);
         let mut peers = if ports.is_empty() { Vec::new() } else { self.peers(rule.peers.as_deref(), rule.action) };
-        if direction == Direction::Egress && self.node.is_some_and(|node| matches_whole_node(rule, node)) {
+        if direction == Direction::Egress
+            && !self.for_queries
+            && self.node.is_some_and(|node| matches_whole_node(rule, node))
+        {
             peers.push(PeerMatch::In(THIS_HOST.to_owned()));
         }
         let services = services.into_iter().map(|set| (PeerMatch::Service(set), PortMatch::Anything));
-        let queries = self.dns.iter().filter(|_| direction == Direction::Egress).flat_map(|dns| dns.protocols(rule));
-        let queries = queries.map(|protocol| {
-            (PeerMatch::In(NODE_DNS.to_owned()), PortMatch::Ranges(protocol, [(DNS_PORT, DNS_PORT)].into()))
-        });
-        combined(&peers, &ports).chain(services).chain(queries).collect()
+        combined(&peers, &ports).chain(services).collect()
+    }
+
+    /// [`Self::matches`], with the differences of egress on a restricted node.
+    fn all_matches(&mut self, rule: &Rule, direction: Direction, own: &[NamedPort]) -> Vec<(PeerMatch, PortMatch)> {
+        let Some(node) = self.restricted.as_ref().filter(|_| direction == Direction::Egress) else {
+            return self.matches(rule, direction, own);
+        };
+        let protocols = if self.for_queries { node.protocols(rule) } else { BTreeSet::new() };
+        let query = |protocol| (PeerMatch::Anyone, PortMatch::Ranges(protocol, [(DNS_PORT, DNS_PORT)].into()));
+        let by_address = node.by_address(rule, self.for_queries);
+        protocols.into_iter().map(query).chain(self.matches(&by_address, direction, own)).collect()
     }
 
     /// The combinations that a rule might match, depending on unknown remote labels or ports.

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::compile::matches_port;
 use crate::connectivity::policies_for;
-use crate::node_egress::ClusterDns;
+use crate::node_egress::NodeEgress;
 use crate::node_sources::matches_whole_node;
 use crate::order::{Named, Tiers};
 use crate::policy::{Action, Direction, Peer, Policy, PolicyName, Ports, Protocol, Rule};
@@ -15,7 +15,7 @@ use crate::remote::{RemotePod, uses_peer_port_names};
 use crate::world::{NamedPort, Node, Pod, PodName, World};
 
 /// Every pod's gateways, which are addresses of its own node.
-const GATEWAYS: [IpAddr; 2] =
+pub(crate) const GATEWAYS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1)), IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1))];
 
 /// A connection to evaluate.
@@ -147,7 +147,8 @@ pub fn decide(world: &World, connection: &Connection, mode: EvaluationMode) -> D
         let (subject, other) = if direction == Direction::Egress { (&from, &to) } else { (&to, &from) };
         let ports = to.pod.map_or(&[][..], |(_, pod)| &pod.ports);
         let own_node = subject.pod.and_then(|(_, pod)| world.nodes.get(pod.node.as_ref()?));
-        evaluate(subject, &MatchContext { world, own_node, other, ports, connection, mode }, direction)
+        let restricted = NodeEgress::new(world, own_node).filter(|_| direction == Direction::Egress);
+        evaluate(subject, &MatchContext { world, own_node, restricted, other, ports, connection, mode }, direction)
     };
     Decision { egress: asked(Direction::Egress), ingress: asked(Direction::Ingress) }
 }
@@ -230,6 +231,8 @@ struct MatchContext<'a> {
     world: &'a World,
     /// The node of the pod whose policies are evaluated.
     own_node: Option<&'a Node>,
+    /// Set for egress on a restricted node.
+    restricted: Option<NodeEgress<'a>>,
     other: &'a End<'a>,
     /// The destination's named ports.
     ports: &'a [NamedPort],
@@ -249,7 +252,7 @@ impl MatchContext<'_> {
             let fails_closed = self.other.remote.is_some_and(|remote| remote.fails_closed(rule, direction));
             let action = if fails_closed && (uses_peer_port_names(rule, direction) || self.is_port(rule)) {
                 None
-            } else if self.is_peer(rule) && self.is_port(rule) || self.is_cluster_dns(rule) {
+            } else if self.matches(rule) {
                 Some(rule.action)
             } else {
                 return None;
@@ -284,10 +287,11 @@ impl MatchContext<'_> {
             || self.is_own_node() && self.own_node.is_some_and(|node| matches_whole_node(rule, node))
     }
 
-    /// Whether this is a query to the node's DNS server, and the rule matches the pods in whose place that answers.
-    fn is_cluster_dns(&self, rule: &Rule) -> bool {
-        let protocol = self.connection.node_dns_protocol().filter(|_| self.other.address == self.connection.to);
-        protocol.is_some_and(|protocol| ClusterDns::new(self.world, self.own_node).protocols(rule).contains(&protocol))
+    fn matches(&self, rule: &Rule) -> bool {
+        let Some(node) = &self.restricted else { return self.is_peer(rule) && self.is_port(rule) };
+        let query = self.connection.node_dns_protocol();
+        query.is_some_and(|protocol| node.protocols(rule).contains(&protocol))
+            || self.is_peer(&node.by_address(rule, query.is_some())) && self.is_port(rule)
     }
 
     fn is_port(&self, rule: &Rule) -> bool {

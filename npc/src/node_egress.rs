@@ -1,14 +1,17 @@
 //! Egress policy for a pod's own node, which is exempt from NetworkPolicy unless the world restricts it.
 //!
-//! The node's DNS server answers in place of the cluster's DNS pods, so a rule that matches those also matches it.
+//! The node's DNS server answers in place of the cluster's DNS pods, so a rule that matches those also matches it. Queries
+//! have chains of their own, because their destination is not translated to such a pod's address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 
+use ipnet::IpNet;
+
 use crate::compile::matches_port;
-use crate::decide::Connection;
-use crate::policy::{Peer, Protocol, Rule};
+use crate::decide::{Connection, GATEWAYS};
+use crate::policy::{Action, Peer, Protocol, Rule};
 use crate::ruleset::{Members, Ruleset, Set};
 use crate::world::{NamedPort, Node, Pod, PodName, World};
 
@@ -16,8 +19,8 @@ use crate::world::{NamedPort, Node, Pod, PodName, World};
 /// break these released structs. It is not a valid namespace name.
 const MARKER: &str = "node_egress_restricted";
 
-/// A name for [`crate::ruleset::PeerMatch::In`] that has no set. It matches the untracked packets to this host, which is how
-/// queries reach both the node's DNS server and NodeLocal DNSCache.
+/// A name for [`crate::ruleset::PeerMatch::In`] that has no set. It matches the untracked packets to port 53 of this host, which
+/// is how queries reach both the node's DNS server and NodeLocal DNSCache.
 pub(crate) const NODE_DNS: &str = "node_dns";
 
 pub(crate) const DNS_PORT: u16 = 53;
@@ -27,13 +30,20 @@ const DNS_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(169, 254, 67, 53)), IpAddr::V6(Ipv6Addr::new(0xfd4d, 0x6573, 0x6877, 0, 0, 0, 0, 0x53))];
 
 const DNS_NAMESPACE: &str = "kube-system";
-const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
+const DNS_LABEL: &str = "k8s-app";
+const DNS_APPS: [&str; 2] = ["kube-dns", "coredns"];
+
+/// Addresses that lead a pod to its own node, whatever the node's are: the link-local gateways and the DNS server's.
+static LOCAL_ONLY: LazyLock<[IpNet; 4]> = LazyLock::new(|| {
+    let link_local = IpNet::new_assert(GATEWAYS[1], 10).trunc();
+    [GATEWAYS[0].into(), link_local, DNS_ADDRESSES[0].into(), DNS_ADDRESSES[1].into()]
+});
 
 /// A DNS pod as kubeadm creates it. With it, rules keep working after the real ones have been scaled to zero.
 static USUAL_DNS_POD: LazyLock<(PodName, Pod)> = LazyLock::new(|| {
     let port = |(name, protocol): (&str, _)| NamedPort { name: name.to_owned(), protocol, port: DNS_PORT };
     let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)].map(port).into();
-    let labels = [(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())].into();
+    let labels = [(DNS_LABEL.to_owned(), DNS_APPS[0].to_owned())].into();
     let name = PodName { cluster: None, namespace: DNS_NAMESPACE.to_owned(), name: String::new() };
     (name, Pod { labels, ports, ..Pod::default() })
 });
@@ -68,23 +78,56 @@ impl Connection {
     }
 }
 
-/// The pods in whose place a node's DNS server answers.
-pub(crate) struct ClusterDns<'a> {
+/// Matches egress rules against one restricted node.
+pub(crate) struct NodeEgress<'a> {
     world: &'a World,
+    /// The pods in whose place its DNS server answers.
     pods: Vec<(&'a PodName, &'a Pod)>,
     /// The node's addresses in the pod range, which stand in for those of missing pods.
     substitutes: Vec<IpAddr>,
+    host: Vec<IpAddr>,
 }
 
-impl<'a> ClusterDns<'a> {
-    pub(crate) fn new(world: &'a World, node: Option<&Node>) -> Self {
+impl<'a> NodeEgress<'a> {
+    /// `None` unless the world restricts egress to nodes.
+    pub(crate) fn new(world: &'a World, node: Option<&Node>) -> Option<Self> {
+        if !world.restricts_node_egress() {
+            return None;
+        }
         let usual = &*USUAL_DNS_POD;
         let in_namespace = world.pods.range(&usual.0..).take_while(|(name, _)| name.namespace == DNS_NAMESPACE);
-        let is_dns = |pod: &Pod| !pod.host_network && pod.labels.get(DNS_LABEL.0).is_some_and(|app| app == DNS_LABEL.1);
-        let mut pods = Vec::from_iter(in_namespace.filter(|(_, pod)| is_dns(pod)));
-        let node = node.filter(|_| pods.iter().all(|(_, pod)| pod.addresses.is_empty()));
-        pods.push((&usual.0, &usual.1));
-        Self { world, pods, substitutes: node.into_iter().flat_map(Node::overlay_addresses).collect() }
+        let is_dns = |pod: &Pod| pod.labels.get(DNS_LABEL).is_some_and(|app| DNS_APPS.contains(&app.as_str()));
+        let mut pods = Vec::from_iter(
+            in_namespace.filter(|(_, pod)| is_dns(pod) && !pod.host_network && !pod.addresses.is_empty()),
+        );
+        let substitutes = node.filter(|_| pods.is_empty()).into_iter().flat_map(Node::overlay_addresses).collect();
+        if pods.is_empty() {
+            pods.push((&usual.0, &usual.1));
+        }
+        Some(Self { world, pods, substitutes, host: node.into_iter().flat_map(Node::host_addresses).collect() })
+    }
+
+    /// The rule as it applies to the destination address of a query, or of any other packet.
+    pub(crate) fn by_address(&self, rule: &Rule, is_query: bool) -> Rule {
+        let mut rule = rule.clone();
+        let accepts = rule.action == Action::Accept;
+        if let Some(peers) = &mut rule.peers {
+            // A range that denies link-local or Service addresses does not deny the DNS pods either.
+            let is_kept = |network: &IpNet| accepts || network.prefix_len() == network.max_prefix_len();
+            peers.retain(|peer| !is_query || matches!(peer, Peer::Block { network, .. } if is_kept(network)));
+            peers.iter_mut().filter(|_| accepts).for_each(|peer| self.except_local(peer));
+        }
+        rule
+    }
+
+    /// The node's services answer at [`LOCAL_ONLY`] too, so a block for the internet must not include these.
+    fn except_local(&self, peer: &mut Peer) {
+        let covers_host = self.host.iter().any(|address| peer.covers(*address));
+        let Peer::Block { network, except } = peer else { return };
+        let is_specific = network.prefix_len() >= if network.addr().is_ipv4() { 16 } else { 10 };
+        if !(covers_host || is_specific || self.host.is_empty() && except.is_empty()) {
+            except.extend(LOCAL_ONLY.iter().filter(|local| network.contains(*local)));
+        }
     }
 
     /// The protocols of the queries that an egress rule matches.
@@ -163,8 +206,7 @@ mod tests {
         let pods = |labels| json!({ "namespaceSelector": system, "podSelector": { "matchLabels": labels } });
         let (dns, udp) = (pods(json!({ "k8s-app": "kube-dns" })), json!([{ "port": 53, "protocol": "UDP" }]));
         let block = |cidr| json!({ "ipBlock": { "cidr": cidr } });
-        let outside =
-            json!({ "ipBlock": { "cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "169.254.0.0/16", "192.0.2.0/24"] } });
+        let outside = json!({ "ipBlock": { "cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "169.254.169.254/32", "192.0.2.0/24"] } });
         for (egress, expected) in [
             (json!([]), "----"),
             (json!([{}]), "++++"),
@@ -180,6 +222,8 @@ mod tests {
             (json!([{ "to": [block("169.254.67.53/32")] }]), "--++"),
             (json!([{ "to": [block("192.0.2.1/32")] }]), "+---"),
             (json!([{ "to": [outside] }]), "----"),
+            (json!([{ "to": [block("0.0.0.0/0")] }]), "++++"),
+            (json!([{ "to": [block("169.254.1.1/32")] }]), "-+--"),
         ] {
             assert_eq!(verdicts(true, &[isolate(egress.clone())]), expected, "{egress}");
             assert_eq!(verdicts(false, &[isolate(egress.clone())]), "++++", "{egress}");
@@ -212,6 +256,8 @@ mod tests {
             (json!([rule("Deny", &everything)]), "----", "--++"),
             (json!([rule("Accept", &system), rule("Deny", &everything)]), "--++", "--++"),
             (json!([rule("Deny", &system)]), "++--", "++++"),
+            (json!([rule("Deny", &json!({ "networks": ["169.254.0.0/16"] }))]), "+-++", "+-++"),
+            (json!([rule("Deny", &json!({ "networks": ["169.254.67.53/32"] }))]), "++--", "++++"),
         ] {
             for tier in ["Admin", "Baseline"] {
                 let policy = [json!({

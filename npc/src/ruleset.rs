@@ -111,8 +111,7 @@ pub enum Counter {
     Nothing,
 }
 
-/// A name for [`PeerMatch::In`] that has no set. It matches packets to any address of this host, but in a rule's
-/// step not the queries to its DNS server.
+/// A name for [`PeerMatch::In`] that has no set. It matches packets to any address of this host.
 pub const THIS_HOST: &str = "host";
 
 /// The peers that a step matches.

@@ -15,7 +15,7 @@ use meshwork_api::health::{PROBE_COUNTER, PROBE_LINK};
 use meshwork_sys::netlink::Interlock;
 
 use crate::compile::name;
-use crate::node_egress::NODE_DNS;
+use crate::node_egress::{DNS_PORT, NODE_DNS};
 use crate::policy::{Direction, Protocol};
 use crate::ruleset::{
     Chain, Counter, LinkRules, Members, PeerMatch, PortMatch, Ruleset, Set, Step, THIS_HOST, Verdict,
@@ -317,13 +317,15 @@ fn rule(ruleset: &Ruleset, chain: &Chain, step: &Step) -> String {
         (Direction::Egress, true) => ("daddr", "staged_egress"),
     };
     let family = |set: &String| if ruleset.sets.get(set).is_some_and(|set| set.v6) { "ip6" } else { "ip" };
-    let isolates_egress = matches!(step.counter, Counter::Isolation(_, Direction::Egress));
     let peer = match &step.peer {
         // Packets for this host have no output interface.
-        PeerMatch::In(set) if set == THIS_HOST && isolates_egress => "meta oif 0 ".to_owned(),
-        PeerMatch::In(set) if set == THIS_HOST => "meta oif 0 ct state != untracked ".to_owned(),
-        PeerMatch::In(set) if set == NODE_DNS => "meta oif 0 ct state untracked ".to_owned(),
-        PeerMatch::Anyone if isolates_egress => "meta oif != 0 ".to_owned(),
+        PeerMatch::In(set) if set == THIS_HOST => "meta oif 0 ".to_owned(),
+        PeerMatch::In(set) if set == NODE_DNS => {
+            format!("meta oif 0 ct state untracked meta l4proto {{ tcp, udp }} th dport {DNS_PORT} ")
+        }
+        PeerMatch::Anyone if matches!(step.counter, Counter::Isolation(_, Direction::Egress)) => {
+            "meta oif != 0 ".to_owned()
+        }
         PeerMatch::Anyone => String::new(),
         PeerMatch::Family { v6 } => format!("meta nfproto {} ", if *v6 { "ipv6" } else { "ipv4" }),
         PeerMatch::In(set) => format!("{} {end} @{set} ", family(set)),

@@ -42,12 +42,10 @@ impl Ruleset {
 
     fn matches(&self, step: &Step, other: IpAddr, connection: &Connection, to_host: bool) -> bool {
         let set = |name: &String| self.sets.get(name).map(|set| &set.members);
-        let (isolates, is_query) =
-            (matches!(step.counter, Counter::Isolation(..)), connection.node_dns_protocol().is_some());
         let peer = match &step.peer {
-            PeerMatch::Anyone => !(to_host && isolates),
-            PeerMatch::In(name) if name == THIS_HOST => to_host && (isolates || !is_query),
-            PeerMatch::In(name) if name == NODE_DNS => to_host && is_query,
+            PeerMatch::Anyone => !(to_host && matches!(step.counter, Counter::Isolation(..))),
+            PeerMatch::In(name) if name == THIS_HOST => to_host,
+            PeerMatch::In(name) if name == NODE_DNS => to_host && connection.node_dns_protocol().is_some(),
             PeerMatch::Family { v6 } => other.is_ipv6() == *v6,
             PeerMatch::In(name) => match set(name) {
                 Some(Members::Addresses(addresses)) => addresses.contains(&other),

@@ -62,6 +62,8 @@ pub(crate) fn read(daemon_set: &Value, router: &Container, config_maps: ConfigMa
     if !enforces_policy {
         settings.push(Setting::new("EXPECT_NPC=0", "").with("policy.enabled", false));
     } else if let Some(spec) = controller {
+        let note = "`restricted` would apply it there, as on new installations";
+        settings.push(Setting::new("no egress policy for a pod's own node", note).with("policy.nodeEgress", "open"));
         let controller = Container::read(spec, text(&daemon_set["metadata"]["namespace"]), config_maps)?;
         let words = extra_args(&controller).chain(controller.words.iter().map(String::as_str));
         settings.extend(options(words).into_iter().map(|(name, value)| match (name.as_str(), value.as_str()) {

@@ -28,7 +28,7 @@ pub struct PodNetwork {
     #[serde(default)]
     pub source: String,
     /// Whether namespace access and egress to a pod's own node are restricted by default. Earlier releases left both open.
-    #[serde(default)]
+    #[serde(default, alias = "restricts_namespaces")]
     pub has_strict_defaults: bool,
 }
 

@@ -61,6 +61,8 @@ pub(crate) async fn cancel_with_deletion(own: OwnNode, daemon: Daemon) {
         match own.get().map(|node| is_being_deleted(&node)) {
             Some(true) => may_be_draining = true,
             Some(false) if may_be_draining => {
+                // A hook may have read the taint just before it was removed.
+                tokio::time::sleep(API_SERVER_TIMEOUT).await;
                 let daemon = daemon.clone();
                 let cancelled = spawn_blocking(move || daemon.post::<_, Done>("/v1/drain/cancel", &Done {})).await;
                 may_be_draining = !matches!(cancelled, Ok(Ok(_)));

@@ -52,7 +52,9 @@ pub(crate) async fn agree(
             (Some(stored), Some(local)) => match serde_json::from_str::<PodNetwork>(stored) {
                 // A joined cluster has no ring entry, so a new node may have mistaken it for a new installation.
                 Ok(mut stored)
-                    if local == earlier_release() && (stored.family.is_some() || stored.has_strict_defaults) =>
+                    if local == earlier_release()
+                        && !data.contains_key(ENTRY_KEY)
+                        && (stored.family.is_some() || stored.has_strict_defaults) =>
                 {
                     (stored.family, stored.has_strict_defaults) = (None, false);
                     stored

@@ -55,7 +55,7 @@ struct Prepared {
     secret_files: Vec<PathBuf>,
     /// [`Settings`] as TOML.
     settings: String,
-    #[serde(default)]
+    #[serde(default, alias = "restricts_namespaces")]
     has_strict_defaults: bool,
 }
 

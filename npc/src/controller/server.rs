@@ -240,6 +240,11 @@ async fn serve_metrics(Extract(services): Extract<Services>) -> Response {
         ("policies", "Loaded network policies of all kinds", world.policies.len()),
         ("pods", "Pods that policies can select", world.pods.len()),
         ("links", "Local pod interfaces with installed rules", state.installed.links.len()),
+        (
+            "node_egress_restricted",
+            "1 if egress policy applies in full to a pod's own node, otherwise 0",
+            usize::from(world.restricts_node_egress()),
+        ),
         ("faults", "Errors and warnings in policy sources", report::input_faults(&state).count()),
         (
             "refused",

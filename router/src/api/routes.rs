@@ -233,8 +233,9 @@ fn ensure_queued(is_queued: bool) -> Result<(), ApiError> {
 }
 
 async fn cancel_drain(State(services): State<Services>) -> Reply<Done> {
-    ensure_queued(services.allocator.cancel_drain())?;
+    // In this order, so that a waiting drain request sees why it failed.
     services.node.cancel_drain().await?;
+    ensure_queued(services.allocator.cancel_drain())?;
     Ok(Json(Done {}))
 }
 
@@ -242,6 +243,10 @@ async fn drain(State(services): State<Services>, Body(request): Body<Drain>) -> 
     let timeout = timeout(request.patience_s)?;
     services.node.drain().await?;
     let left = services.allocator.leave(timeout).await.err();
+    if !services.node.is_draining().await? {
+        let (message, remedy) = ("the drain was cancelled", "repeat it if this node is still to leave");
+        return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", message, remedy));
+    }
     let pods = services.node.leases().await?;
     let (drained, addresses) = (left.is_none(), left.as_ref().map_or(0, |left| left.addresses));
     let reason = services.node.with_nicknames(left.map(|left| left.reason).unwrap_or_default()).await?;

@@ -133,6 +133,9 @@ impl Catalog {
             WatchEvent::Gone(_) => {}
             WatchEvent::Listed => self.listed[2] = true,
         }
+        if self.is_excluded && !before.0 {
+            tracing::warn!("BGP announces no Service addresses while the Node has the label {EXCLUDED_LABEL}");
+        }
         self.has_changed |= before != (self.is_excluded, self.listed);
     }
 

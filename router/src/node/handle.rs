@@ -257,6 +257,7 @@ impl NodeHandle {
         fn known_holders() -> KnownHolders = node.known_holders();
         fn holder_of(address: Ipv4Addr, block: Ipv4Net) -> Option<String> = node.holder_of(address, block);
         fn drain() -> () = node.drain();
+        fn is_draining() -> bool = node.own.is_draining();
         fn cancel_drain() -> () = node.cancel_drain();
         fn disk_trusted() -> () = node.trusted();
         fn leases() -> Vec<model::Lease> = node.leases();

@@ -51,7 +51,8 @@ impl Plugins {
         let find = |name: &str| {
             let path = directory.join(name);
             // A link to another directory of the host works for the runtime, although this container cannot follow it.
-            let metadata = path.metadata().or_else(|_| path.symlink_metadata()).ok();
+            let leads_out = || path.read_link().is_ok_and(|target| target.parent() != Some(Path::new("")));
+            let metadata = path.metadata().ok().or_else(|| path.symlink_metadata().ok().filter(|_| leads_out()));
             let metadata = metadata.filter(|file| !file.is_dir() && file.mode() & 0o111 != 0)?;
             let file = (metadata.ino(), metadata.size(), metadata.ctime());
             let known = before.remove(name).filter(|plugin| plugin.file == file);
@@ -88,7 +89,7 @@ impl Plugins {
         if !outdated.is_empty() {
             warnings.push(format!(
                 "the runtime cannot call CNI STATUS and GC because version {WITH_STATUS_AND_GC} is not offered by {}; \
-                 upgrade that in the node's CNI plugin directory",
+                 upgrade that in the node's CNI plugin directory, or replace a link to another directory with a copy",
                 outdated.join(" and ")
             ));
         }
@@ -129,6 +130,7 @@ mod tests {
         let (directory, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
         let (_context, mut plugins) = (runtime.enter(), Plugins::default());
         std::os::unix::fs::symlink(directory.path().join("unmounted/cni"), directory.path().join("portmap")).unwrap();
+        std::os::unix::fs::symlink("deleted", directory.path().join("bandwidth")).unwrap();
         plugins.scan(directory.path(), &[]);
         assert!(plugins.has("portmap") && !plugins.has("bandwidth"));
     }

@@ -56,7 +56,7 @@ fn a_default_weave_needs_another_range_and_other_ports() {
         "MESHD_VXLAN_PORT": "6786",
     });
     let metrics = json!({ "exposed": true, "policyPort": 6787, "daemonPort": 6788 });
-    assert_eq!(plan.values, json!({ "settings": settings, "metrics": metrics }));
+    assert_eq!(plan.values, json!({ "settings": settings, "metrics": metrics, "policy": { "nodeEgress": "open" } }));
     for statement in ["not encrypted by Meshwork", "which does not encrypt", "NetworkPolicy stays enforced"] {
         assert!(plan.table().contains(statement), "{statement}");
     }

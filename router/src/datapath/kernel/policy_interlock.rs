@@ -94,9 +94,11 @@ fn ensure_policy_table() -> Result<()> {
         // Ahead of the chain that replaces it, so that a packet in flight during the replacement meets one of the two.
         let chain = format!("inet {POLICY_TABLE} {PLACEHOLDER_CHAIN}{suffix}");
         line(&mut script, &format!("add chain {chain} {{ type filter hook {hook} priority -1; }}"));
-        // Neighbour discovery and the node's DNS server are untracked.
-        let untracked = if hook == "forward" { "" } else { ",untracked" };
-        line(&mut script, &format!("add rule {chain} ct state established,related{untracked} accept"));
+        line(&mut script, &format!("add rule {chain} ct state established,related accept"));
+        if hook != "forward" {
+            // Neighbour discovery passes. Queries to the node's DNS server are untracked too, but policy may deny them.
+            line(&mut script, &format!("add rule {chain} ct state untracked meta l4proto 58 accept"));
+        }
         for direction in ["iifname", "oifname"] {
             line(&mut script, &format!("add rule {chain} meta iif != 0 {direction} \"{POD_LINK_PREFIX}*\" drop"));
         }

@@ -76,6 +76,9 @@ fn restricted_egress_covers_the_pods_own_node_and_its_dns_server() {
     expect("one address", [true, false, false, false, false]);
 
     drop(controller);
+    host.exec(["nft", "flush", "ruleset"]).unwrap();
+    wait_for_rules(host, &["chain awaiting_controller"]);
+    assert!(!resolves("169.254.67.53", "+notcp"));
     let _controller = host.start_policy_controller(&manifests.flags()).unwrap();
     expect("the default on a host", [true; 5]);
 }

@@ -1,5 +1,7 @@
 //! Draining a node and returning it to service.
 
+use std::thread;
+
 use meshwork_api::model::Status;
 use meshwork_lab::Host;
 
@@ -31,6 +33,13 @@ fn a_drained_host_transfers_its_blocks_after_its_last_pod_and_rejoins_on_restart
     wait_until_healthy(node);
     let again = node.pod("again").unwrap();
     wait_until("the new pod", || answers(&witness, again.ipv4().unwrap()));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| drain(node, "60"));
+        wait_until("the drain", || !node.get::<Status>("/v1/status").unwrap().healthy);
+        node.meshctl(&["drain", "--cancel"]).unwrap();
+        assert!(waiting.join().unwrap().1.contains("the drain was cancelled"));
+    });
+    wait_until_healthy(node);
     again.detach().unwrap();
     assert_eq!(drain(node, "20").0, Some(0));
 

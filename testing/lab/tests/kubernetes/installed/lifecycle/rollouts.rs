@@ -69,7 +69,7 @@ pub(super) fn a_change_of_settings_rolls(cluster: &Cluster<'_>, lab: &Lab) {
 /// Drains as the hook of an earlier release does in an upgrade.
 pub(super) fn a_drain_ends_with_the_taint(cluster: &Cluster<'_>, lab: &Lab) {
     run(cluster, "kubectl taint node h2 karpenter.sh/disrupted:NoSchedule");
-    assert!(!lab.host(2).api().post::<_, Drained>("/v1/drain", &Drain { patience_s: 5.0 }).unwrap().drained);
+    assert!(!lab.host(2).api().post::<_, Drained>("/v1/drain", &Drain { patience_s: 0.5 }).unwrap().drained);
     wait_for_failed_check(cluster, "took this node out of service");
     run(cluster, "kubectl taint node h2 karpenter.sh/disrupted-");
     start_pod(cluster, "after-scale-down", "h2", &json!({}));
