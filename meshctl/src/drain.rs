@@ -35,6 +35,6 @@ pub(crate) fn drain(global: &Global, client: &Client) -> anyhow::Result<bool> {
 
 pub(crate) fn cancel(global: &Global, client: &Client) -> anyhow::Result<bool> {
     let done: Done = client.post("/v1/drain/cancel", &Done {})?;
-    print(global.output, &done, |_, _| "this node is not draining, and leases addresses\n".to_owned())?;
+    print(global.output, &done, |_, _| "any drain has ended; this node leases addresses\n".to_owned())?;
     Ok(true)
 }

@@ -114,7 +114,7 @@ impl fmt::Display for DirectionVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoPod => f.write_str("policies do not apply to this endpoint"),
-            Self::Always => f.write_str("NetworkPolicy always allows traffic between a pod and itself or its node"),
+            Self::Always => f.write_str("NetworkPolicy does not apply to a pod's traffic with itself, from its node, or to its node while node egress is `open`"),
             Self::Free => f.write_str("no policy restricts this connection"),
             Self::Elsewhere(cluster) => {
                 write!(f, "decided by the policies of cluster {cluster}; run this command there")
@@ -264,7 +264,7 @@ impl MatchContext<'_> {
     fn nearest(&self, policies: &[Named<'_>], direction: Direction) -> Option<Nearest> {
         let near = |by_port: bool| {
             let mut rules = rules(policies, direction);
-            let found = rules.find(|(_, rule)| if by_port { self.is_peer(rule) } else { self.is_port(rule) });
+            let found = rules.find(|(_, rule)| if by_port { self.is_addressed(rule) } else { self.is_port(rule) });
             found.map(|(policy, rule)| Nearest { policy: policy.clone(), rule: rule.name.clone(), by_port })
         };
         near(true).or_else(|| near(false))
@@ -288,10 +288,17 @@ impl MatchContext<'_> {
     }
 
     fn matches(&self, rule: &Rule) -> bool {
-        let Some(node) = &self.restricted else { return self.is_peer(rule) && self.is_port(rule) };
-        let query = self.connection.node_dns_protocol();
-        query.is_some_and(|protocol| node.protocols(rule).contains(&protocol))
-            || self.is_peer(&node.by_address(rule, query.is_some())) && self.is_port(rule)
+        let query = self.restricted.as_ref().zip(self.connection.node_dns_protocol());
+        query.is_some_and(|(node, protocol)| node.protocols(rule).contains(&protocol))
+            || self.is_addressed(rule) && self.is_port(rule)
+    }
+
+    /// [`Self::is_peer`], with the differences of egress on a restricted node.
+    fn is_addressed(&self, rule: &Rule) -> bool {
+        let is_query = self.connection.node_dns_protocol().is_some();
+        self.restricted
+            .as_ref()
+            .map_or_else(|| self.is_peer(rule), |node| self.is_peer(&node.by_address(rule, is_query)))
     }
 
     fn is_port(&self, rule: &Rule) -> bool {

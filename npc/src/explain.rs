@@ -6,10 +6,13 @@ use std::net::IpAddr;
 use meshwork_api::policy::Explanation;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::{Connection, Decision, EvaluationMode, decide};
+use crate::decide::{Connection, Decision, DirectionVerdict, EvaluationMode, decide};
 use crate::directory::Diagnostic;
 use crate::policy::Protocol;
 use crate::world::{PodName, World};
+
+const MAYBE_A_SERVICE: &str = "no known pod or node. If it is a Service address, this verdict does not apply: policies see \
+    only the address of the endpoint, so give that, or use `meshctl trace`";
 
 /// An invalid policy query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -152,7 +155,11 @@ impl PolicyQuery {
         // A denied pair of addresses decides, both overall and within its family.
         decisions.sort_by_key(|(_, decision)| decision.allows());
         let (connection, decision) = decisions.first().ok_or_else(|| self.apart())?;
-        let FamilyVerdict { verdict, egress, ingress } = FamilyVerdict::of(decision);
+        let FamilyVerdict { verdict, egress, mut ingress } = FamilyVerdict::of(decision);
+        let is_stranger = decision.ingress == DirectionVerdict::NoPod && ends[1].0.node_at(connection.to).is_none();
+        if is_stranger && self.to.as_address().is_some() && connection.node_dns_protocol().is_none() {
+            MAYBE_A_SERVICE.clone_into(&mut ingress);
+        }
         let mut reason = match (decision.egress.allows(), decision.ingress.allows()) {
             (false, _) => egress.clone(),
             (true, false) => ingress.clone(),
@@ -275,6 +282,7 @@ mod tests {
             let (_, answer) =
                 PolicyQuery::parse(from, to, "443").unwrap().answer(&world, EvaluationMode::InForce).unwrap();
             assert_eq!(answer.verdict, verdict, "{from} to {to}");
+            assert_eq!(answer.ingress.contains("Service address"), to != "shop/web");
             assert!(!answer.reason.contains("/192"), "{}", answer.reason);
         }
     }

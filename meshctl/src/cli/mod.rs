@@ -522,7 +522,7 @@ pub(crate) struct ExplainArgs {
     pub(crate) group: Option<String>,
     /// Source, as NAMESPACE/POD, CLUSTER/NAMESPACE/POD or an IP address
     pub(crate) from: String,
-    /// Destination, in the same form
+    /// Destination, in the same form. For a Service, give one of its endpoints
     pub(crate) to: String,
     /// PORT or PORT/PROTOCOL. The default protocol is TCP, or UDP with --group
     pub(crate) port: String,

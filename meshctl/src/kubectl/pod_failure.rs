@@ -23,8 +23,12 @@ fn cause(status: &Value) -> String {
     });
     let waiting = || containers().find_map(|container| container["state"]["waiting"]["message"].as_str());
     let unscheduled = || items(&status["conditions"]).find(|one| one["type"] == "PodScheduled")?["message"].as_str();
+    let otherwise = match status["phase"] == "Running" {
+        true => "the pod runs but is not ready yet; its node's checks name any cause",
+        false => "the pod is starting",
+    };
     crash.unwrap_or_else(|| {
-        waiting().or_else(unscheduled).or(status["message"].as_str()).unwrap_or("the pod is starting").to_owned()
+        waiting().or_else(unscheduled).or(status["message"].as_str()).unwrap_or(otherwise).to_owned()
     })
 }
 

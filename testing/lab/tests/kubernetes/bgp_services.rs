@@ -101,7 +101,7 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
         let metadata = json!({ "name": format!("h{number}") });
         json!({ "apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": { "addresses": addresses } })
     };
-    [1, 2].into_iter().for_each(|number| _ = api.apply(&node(number)).unwrap());
+    [1, 2].into_iter().for_each(|number| api.apply(&node(number)).unwrap());
     let kubeconfig = api.kubeconfig();
     let mut flags = chart_flags(h1, &h1.directory());
     flags.push(format!("--kubeconfig={}", kubeconfig.display()));
