@@ -14,6 +14,7 @@ mod multus;
 mod policies;
 mod resilience;
 mod services;
+mod tutorial;
 mod two_clusters;
 mod upgrades;
 

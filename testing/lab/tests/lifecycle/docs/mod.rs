@@ -3,6 +3,7 @@
 mod help;
 mod node;
 mod quick_start;
+mod tutorial;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
