@@ -97,11 +97,6 @@ fn a_kept_fixed_or_floating_address_waits_for_its_namespace() {
 
     cluster.prepare("first", None);
     first.object.as_object_mut().unwrap().remove("status");
-    // The pod starts before its node has restored the emptied ledger.
-    wait_until("the ledger to be in use", || ledger(&cluster.api)["in-use"].is_string());
-    let emptied = config_map("meshwork-addresses", &json!({}));
-    cluster.api.delete(&emptied);
-    cluster.api.apply(&emptied).unwrap();
     assert_eq!(first.submit(&cluster.api).attach(true).unwrap(), kept);
     assert_eq!(cluster.attach("shop", "fixed", in_pool("meshwork/ip", FIXED)).unwrap(), FIXED);
     cluster.attach("shop", "floating", in_pool("meshwork/floating-ips", FLOATING)).unwrap();
