@@ -16,11 +16,13 @@ use meshwork_api::client::Client as Daemon;
 use meshwork_api::model::{Done, Reservations};
 use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::ObjectKey;
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::ledger::{Entry, Ledger};
 use super::{LocalPod, RETRY_INTERVAL, Shared};
 use crate::error::has_code;
+use crate::objects::IN_USE;
 use crate::overflows::Source;
 use crate::services::DaemonClient;
 
@@ -33,6 +35,9 @@ const MAX_CONFLICTS: usize = 8;
 const RESERVE_INTERVAL: Duration = Duration::from_secs(1);
 
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Nodes restore an emptied ledger within half of this.
+const RESTORE_LIMIT: Duration = Duration::from_secs(15);
 
 /// The pause between the leader's requests for StatefulSets.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
@@ -79,11 +84,17 @@ async fn update(
 
 /// Looks up and stores the addresses of this node's pods. It reads the ledger from the server, because a stale watch would
 /// give a moved pod a new address.
-pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
+pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>, fault: watch::Sender<Option<String>>) {
     // An address is stored once per pod, so that a running pod does not undo its release.
     let mut recorded: Vec<LocalPod> = Vec::new();
-    let mut is_failing = false;
+    let (mut is_failing, mut emptied_since) = (false, None::<Instant>);
     loop {
+        fault.send_replace(emptied_since.filter(|since| since.elapsed() >= RESTORE_LIMIT).map(|_| {
+            format!(
+                "pods that keep their address cannot start, because the ConfigMap {KEPT_ADDRESSES} was emptied and is not \
+                 restored; let the nodes write to it, or add the key `{IN_USE}` to give up the kept addresses"
+            )
+        }));
         if is_failing {
             sleep(RETRY_INTERVAL).await;
         } else {
@@ -93,7 +104,7 @@ pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
         pods.retain(|_, pod| pod.keeps_address);
         if pods.is_empty() {
             shared.overflows.set(Source::KeptAddresses, Vec::new());
-            is_failing = false;
+            (is_failing, emptied_since) = (false, None);
             continue;
         }
         let record = |ledger: &mut Ledger| {
@@ -110,6 +121,8 @@ pub(super) async fn assign(shared: &Shared, config_maps: &Api<ConfigMap>) {
         {
             publish(shared, &ledger, &pods);
         }
+        emptied_since =
+            matches!(updated, Err(RequestError::Emptied)).then(|| emptied_since.unwrap_or_else(Instant::now));
         let was_failing = std::mem::replace(&mut is_failing, updated.is_err());
         match updated {
             Ok(ledger) => {

@@ -34,7 +34,7 @@ use self::directory::Directory;
 use self::ledger::{Ledger, is_replica};
 use self::reserved::Reserved;
 use crate::flags::{ACCESS_VARIABLE, FollowArgs};
-use crate::objects::keeper::{self, Observed};
+use crate::objects::keeper::{self, Feed};
 use crate::overflows::Overflows;
 use crate::room::usage::{self, Usage};
 
@@ -106,8 +106,10 @@ pub(crate) fn access_warning(socket: &Path) -> Option<String> {
 pub(crate) struct Outputs {
     /// Why the files cannot be written.
     pub(crate) fault: watch::Sender<Option<String>>,
+    /// Why pods that keep their address cannot start.
+    pub(crate) ledger_fault: watch::Sender<Option<String>>,
     pub(crate) overflows: Overflows,
-    pub(crate) ledger: watch::Sender<Observed>,
+    pub(crate) ledger: Feed,
     pub(crate) usage: watch::Sender<Usage>,
 }
 
@@ -117,7 +119,7 @@ pub(crate) async fn run(
     monitor: &Monitor,
     args: &FollowArgs,
     daemon: Daemon,
-    Outputs { fault, overflows, ledger: observed, usage }: Outputs,
+    Outputs { fault, ledger_fault, overflows, ledger: feed, usage }: Outputs,
 ) {
     let (client, root) = (&connection.client, annotations::directory(&args.socket));
     let [owner_files, namespace_files, pod_files, name_files, kept_files] =
@@ -150,7 +152,7 @@ pub(crate) async fn run(
         shared.on_pod(event)
     };
     let on_ledger = |event: WatchEvent<Value>| {
-        Observed::update(&observed, &event);
+        feed.update(&event);
         shared.on_ledger(event)
     };
     tokio::select! {
@@ -158,7 +160,7 @@ pub(crate) async fn run(
         () = pods.run(on_pod) => {}
         () = ledger.run(on_ledger) => {}
         () = write_files(&shared, fault) => {}
-        () = kept::assign(&shared, &config_maps) => {}
+        () = kept::assign(&shared, &config_maps, ledger_fault) => {}
         () = kept::reserve(&shared, daemon.clone()) => {}
         () = kept::release(&shared, &config_maps, daemon) => {}
     }

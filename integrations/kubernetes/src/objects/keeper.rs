@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{Contents, DELAY_WITH_OLD_COPY, Object};
+use super::{Contents, DELAY_WITH_OLD_COPY, IN_USE, Object};
 use crate::error::ClusterError;
 use crate::flags::FollowArgs;
 use crate::secret::USED;
@@ -43,15 +43,29 @@ pub(crate) enum Observed {
     Present(Contents),
 }
 
-impl Observed {
-    /// Passes a watch event on, and wakes the receivers if it changes anything.
-    pub(crate) fn update(sender: &watch::Sender<Self>, event: &WatchEvent<Value>) {
-        sender.send_if_modified(|observed| {
+/// Carries the events of an object's watch to its keeper.
+#[derive(Clone, Default)]
+pub(crate) struct Feed {
+    pub(crate) observed: watch::Sender<Observed>,
+    /// The newest version of the ledger that was in use, until the keeper takes it. The keeper polls, and would otherwise
+    /// miss the last changes before an emptying.
+    last_in_use: watch::Sender<Option<Contents>>,
+}
+
+impl Feed {
+    /// Wakes the receivers if the event changes anything.
+    pub(crate) fn update(&self, event: &WatchEvent<Value>) {
+        self.observed.send_if_modified(|observed| {
             let next = match event {
-                WatchEvent::Put(object) => Self::Present(Contents::of(object)),
-                WatchEvent::Listed if *observed != Self::Unknown => return false,
-                WatchEvent::Gone(_) | WatchEvent::Listed => Self::Absent,
+                WatchEvent::Put(object) => Observed::Present(Contents::of(object)),
+                WatchEvent::Listed if *observed != Observed::Unknown => return false,
+                WatchEvent::Gone(_) | WatchEvent::Listed => Observed::Absent,
             };
+            if let Observed::Present(found) = &next
+                && found.data.contains_key(IN_USE)
+            {
+                self.last_in_use.send_replace(Some(found.clone()));
+            }
             std::mem::replace(observed, next) != *observed
         });
     }
@@ -75,7 +89,7 @@ pub(crate) struct Keeper {
     is_current: bool,
     /// Whether the Secret has lacked its secret since the copy was made. Any node may add keys to it then.
     was_empty: Arc<AtomicBool>,
-    pub(crate) observed: watch::Sender<Observed>,
+    pub(crate) feed: Feed,
     /// Why the object cannot be copied or restored.
     pub(crate) fault: watch::Sender<Option<String>>,
 }
@@ -84,17 +98,18 @@ impl Keeper {
     pub(crate) fn new(object: Object, client: &Client, monitor: &Monitor, args: &FollowArgs) -> Self {
         let (api, copies) = (object.api(client, &args.place.namespace), args.copies_dir.clone());
         let copy = copies.as_deref().map(|copies| object.load(copies)).unwrap_or_default();
-        let (is_current, was_empty, observed, fault) = Default::default();
-        Self { object, api, monitor: monitor.clone(), copies, copy, is_current, was_empty, observed, fault }
+        let (is_current, was_empty, feed, fault) = Default::default();
+        Self { object, api, monitor: monitor.clone(), copies, copy, is_current, was_empty, feed, fault }
     }
 
-    /// Starts a watch that feeds [`Self::observed`].
+    /// Starts a watch that feeds [`Self::feed`].
     pub(crate) fn watch(&self) {
-        let (sender, was_empty) = (self.observed.clone(), Arc::clone(&self.was_empty));
+        let (feed, was_empty) = (self.feed.clone(), Arc::clone(&self.was_empty));
         let watch = Watch::new(self.api.clone()).object(self.object.name()).fields(FIELDS).monitored(&self.monitor);
         let listener = move |event| {
-            Observed::update(&sender, &event);
-            let has_secret = matches!(&*sender.borrow(), Observed::Present(found) if found.data.contains_key(USED));
+            feed.update(&event);
+            let has_secret =
+                matches!(&*feed.observed.borrow(), Observed::Present(found) if found.data.contains_key(USED));
             was_empty.fetch_or(!has_secret, Ordering::Relaxed);
             ControlFlow::Continue(())
         };
@@ -103,7 +118,7 @@ impl Keeper {
 
     /// Never returns.
     pub(crate) async fn run(mut self, daemon: watch::Receiver<DaemonState>) {
-        let (mut observed, mut was_disconnected, mut is_settled) = (self.observed.subscribe(), false, false);
+        let (mut observed, mut was_disconnected, mut is_settled) = (self.feed.observed.subscribe(), false, false);
         loop {
             sleep(POLL_INTERVAL).await;
             // A watch that resumes after etcd was restored may wait for a revision that no longer exists.
@@ -118,6 +133,10 @@ impl Keeper {
                 continue;
             }
             let current = observed.borrow_and_update().clone();
+            if let Some(in_use) = self.feed.last_in_use.send_replace(None).filter(|_| self.object == Object::Addresses)
+            {
+                (self.copy, self.is_current) = (in_use, true);
+            }
             let (found, delay) = match current {
                 Observed::Unknown => continue,
                 Observed::Absent => (Contents::default(), DELETION_DELAY),
@@ -155,7 +174,8 @@ impl Keeper {
     /// Reads the object without the watch. Returns whether that worked.
     async fn refresh(&self) -> bool {
         let Ok(Ok(found)) = timeout(REQUEST_TIMEOUT, self.object.fetch(&self.api)).await else { return false };
-        self.observed
+        self.feed
+            .observed
             .send_replace(found.map_or(Observed::Absent, |found| Observed::Present(Contents::of(&json!(found)))));
         true
     }
@@ -179,7 +199,7 @@ impl Keeper {
     }
 
     async fn restore(&self) {
-        let mut observed = self.observed.subscribe();
+        let mut observed = self.feed.observed.subscribe();
         match timeout(REQUEST_TIMEOUT, self.object.restore(&self.api, &self.copy)).await {
             Ok(Ok(())) => _ = self.refresh().await,
             Ok(Err(error)) if !error.is_outage() => {

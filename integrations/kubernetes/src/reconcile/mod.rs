@@ -106,18 +106,18 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
         [Object::Secret, Object::Ring, Object::Addresses].map(|object| Keeper::new(object, client, &monitor, &args));
     secret.watch();
     ring.watch();
-    let outputs = annotations::Outputs { ledger: addresses.observed.clone(), ..Default::default() };
+    let outputs = annotations::Outputs { ledger: addresses.feed.clone(), ..Default::default() };
     let (state, findings): (watch::Sender<DaemonState>, watch::Sender<Findings>) = Default::default();
     let [making_way, label_fault] = <[watch::Sender<_>; 2]>::default();
     let sources = health::Sources {
-        faults: [&outputs.fault, &secret.fault, &ring.fault, &addresses.fault, &label_fault]
+        faults: [&outputs.fault, &outputs.ledger_fault, &secret.fault, &ring.fault, &addresses.fault, &label_fault]
             .map(watch::Sender::subscribe)
             .into(),
         making_way: making_way.subscribe(),
         secrets: findings.subscribe(),
         overflows: outputs.overflows.clone(),
     };
-    let (namespace, observed) = (args.place.namespace.clone(), secret.observed.subscribe());
+    let (namespace, observed) = (args.place.namespace.clone(), secret.feed.observed.subscribe());
     let rotations = rotation::follow(client.clone(), namespace, daemon.clone(), state.subscribe(), observed, findings);
     meshwork_supervisor::spawn("Secret updater", rotations);
     for keeper in [secret, ring, addresses] {

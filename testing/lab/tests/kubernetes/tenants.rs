@@ -97,9 +97,39 @@ fn a_kept_fixed_or_floating_address_waits_for_its_namespace() {
 
     cluster.prepare("first", None);
     first.object.as_object_mut().unwrap().remove("status");
+    // The pod starts before its node has restored the emptied ledger.
+    wait_until("the ledger to be in use", || ledger(&cluster.api)["in-use"].is_string());
+    cluster.api.replace(&config_map("meshwork-addresses", &json!({})));
     assert_eq!(first.submit(&cluster.api).attach(true).unwrap(), kept);
     assert_eq!(cluster.attach("shop", "fixed", in_pool("meshwork/ip", FIXED)).unwrap(), FIXED);
     cluster.attach("shop", "floating", in_pool("meshwork/floating-ips", FLOATING)).unwrap();
+}
+
+#[test]
+fn a_ledger_that_stays_empty_is_a_fault_and_is_restored_with_its_newest_entry() {
+    let lab = Lab::build("tenantempty").unwrap().hosts(1).up().unwrap();
+    let cluster = Cluster::start(lab.host(1), json!({}));
+    let (owner, keeping) = (cluster.stateful_set("shop", 3), || json!({ "meshwork/keep-ip": "true" }));
+    cluster.start_replica("shop", "db-0", &owner, keeping());
+    wait_until("the ledger to be in use", || ledger(&cluster.api)["in-use"].is_string());
+    let mut entries = ledger(&cluster.api);
+    entries["shop.db-1"] = format!("10.32.9.9 {}", owner["uid"].as_str().unwrap()).into();
+    let mut emptied = config_map("meshwork-addresses", &json!({}));
+    emptied["immutable"] = true.into();
+    cluster.api.replace(&config_map("meshwork-addresses", &entries));
+    cluster.api.replace(&emptied);
+
+    let waiting = cluster.replica("shop", "db-1", &owner, keeping());
+    let is_reported = || {
+        let reasons = cluster.host.api().status().unwrap().reasons;
+        reasons.iter().any(|reason| reason.contains("pods that keep their address cannot start"))
+    };
+    wait_until("the fault", is_reported);
+
+    cluster.api.delete(&emptied);
+    wait_until("the restored ledger", || cluster.api.all_like(&emptied).iter().any(|one| one["data"] == entries));
+    wait_until("the end of the fault", || !is_reported());
+    assert_eq!(waiting.attach(true).unwrap(), "10.32.9.9");
 }
 
 #[test]
