@@ -121,7 +121,7 @@ fn a_ledger_that_stays_empty_is_a_fault_and_is_restored_with_its_newest_entry() 
 
     let waiting = cluster.replica("shop", "db-1", &owner, keeping());
     let is_reported = || {
-        let reasons = cluster.host.api().status().unwrap().reasons;
+        let reasons = cluster.host.get::<meshwork_api::model::Status>("/v1/status").unwrap().reasons;
         reasons.iter().any(|reason| reason.contains("pods that keep their address cannot start"))
     };
     wait_until("the fault", is_reported);
