@@ -1,17 +1,17 @@
-//! Opens the database file: checks its redb file format, migrates an older one, and repairs it.
+//! Opens the database file: checks its redb file format, and repairs it.
 //!
 //! redb writes to every file that it opens, and its read-only mode rejects a file left by a crash. All checks therefore
 //! run on a copy in memory, so that a file which is refused stays unchanged byte for byte. Only the header and
 //! that copy can prove damage, because reading them again involves no I/O that could fail.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
 use meshwork_wire::PeerId;
 use redb::backends::InMemoryBackend;
 use redb::{Database, StorageBackend};
-use tracing::{info, warn};
+use tracing::warn;
 use twox_hash::XxHash3_128;
 
 use crate::database::{self, CACHE_BYTES, Fault, catch_corruption};
@@ -19,8 +19,6 @@ use crate::file;
 
 /// The redb file format that this build writes.
 const FILE_FORMAT: u8 = 3;
-/// The file format of redb 2, which is migrated.
-const PREVIOUS_FILE_FORMAT: u8 = 2;
 
 /// Size of the first page, which holds the header.
 const HEADER_BYTES: usize = 4096;
@@ -42,9 +40,6 @@ struct Inspection {
 
 /// Opens a database after checking every page, its format and its owner.
 pub(crate) fn open(path: &Path, owner: PeerId) -> Result<Database, Fault> {
-    if file_format(path)? == PREVIOUS_FILE_FORMAT {
-        migrate(path)?;
-    }
     let Inspection { owner: found, needs_repair } = inspect(path)?;
     if found != owner {
         return Err(Fault::damaged(format!("it belongs to peer {found}, and the identity file to {owner}")));
@@ -85,7 +80,7 @@ fn inspect(path: &Path) -> Result<Inspection, Fault> {
     match file_format(path)? {
         FILE_FORMAT => {}
         found if found > FILE_FORMAT => return Err(Fault::Newer { found: found.into(), known: FILE_FORMAT.into() }),
-        found => return Err(Fault::unsupported(&format!("redb file format {found} is too old to migrate"))),
+        found => return Err(Fault::unsupported(&format!("redb file format {found} is too old"))),
     }
     let copy = copy_to_memory(path)?;
     let inspected = catch_corruption(|| {
@@ -152,37 +147,4 @@ fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, Fault> {
         copy.write(offset, &buffer)?;
     }
     Ok(copy)
-}
-
-/// Upgrades a copy, checks it and renames it over the original, so that a crash or a full disk loses nothing.
-fn migrate(path: &Path) -> Result<(), Fault> {
-    let copy = path.with_added_extension("new");
-    let migrated = catch_corruption(|| {
-        fs::copy(path, &copy)?;
-        upgrade_in_place(&copy)?;
-        inspect(&copy)?;
-        File::open(&copy)?.sync_all()?;
-        fs::rename(&copy, path)?;
-        Ok(path.parent().map_or(Ok(()), file::sync_directory)?)
-    });
-    file::remove_if_exists(&copy).map_err(Fault::Io)?;
-    migrated.map_err(|fault| match fault {
-        Fault::Damaged(reason) => {
-            Fault::unsupported(&format!("migration from redb file format {PREVIOUS_FILE_FORMAT} failed ({reason})"))
-        }
-        other => other,
-    })?;
-    info!(path = %path.display(), from = PREVIOUS_FILE_FORMAT, to = FILE_FORMAT, "migrated the database file");
-    Ok(())
-}
-
-fn upgrade_in_place(path: &Path) -> Result<(), Fault> {
-    fn fault(error: impl Into<redb2::Error>) -> Fault {
-        match error.into() {
-            redb2::Error::Io(error) => error.into(),
-            other => Fault::Damaged(other.to_string()),
-        }
-    }
-    let mut database = redb2::Database::builder().set_cache_size(CACHE_BYTES).open(path).map_err(fault)?;
-    database.upgrade().map(drop).map_err(fault)
 }

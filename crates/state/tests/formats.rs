@@ -79,22 +79,6 @@ impl Directory {
         error
     }
 
-    /// Rewrites the database with redb 2, and leaves it as a crash or a clean stop would.
-    fn convert_to_file_format_2(&self, crashed: bool) {
-        let source = self.database();
-        fs::remove_file(self.file()).unwrap();
-        let target = redb2::Database::create(self.file()).unwrap();
-        let transaction = target.begin_write().unwrap();
-        TABLES_BY_BYTES.iter().for_each(|name| copy_table::<&[u8], &[u8]>(&source, &transaction, name));
-        TABLES_BY_NAME.iter().for_each(|name| copy_table::<&str, &[u8]>(&source, &transaction, name));
-        copy_table::<&str, &[u8]>(&source, &transaction, "meta");
-        copy_table::<u64, &[u8]>(&source, &transaction, "freed");
-        copy_table::<u64, &str>(&source, &transaction, "targets");
-        transaction.commit().unwrap();
-        self.close(target, crashed);
-        assert!(matches!(Database::open(self.file()), Err(redb::DatabaseError::UpgradeRequired(2))));
-    }
-
     fn set_table_format(&self, format: u32, crashed: bool) {
         let database = self.database();
         let transaction = database.begin_write().unwrap();
@@ -121,17 +105,6 @@ fn rows<K: Key + 'static, V: Value + 'static>(database: &Database, name: &str) -
     }
     assert!(!rows.is_empty(), "table {name} is empty");
     rows
-}
-
-fn copy_table<K, V>(source: &Database, target: &redb2::WriteTransaction, name: &str)
-where
-    K: Key + redb2::Key + 'static,
-    V: Value + redb2::Value + 'static,
-{
-    let mut table = target.open_table(redb2::TableDefinition::<K, V>::new(name)).unwrap();
-    for (key, value) in rows::<K, V>(source, name) {
-        table.insert(<K as redb2::Value>::from_bytes(&key), <V as redb2::Value>::from_bytes(&value)).unwrap();
-    }
 }
 
 /// Compares with what the released daemon's API reported before it was killed.
@@ -198,22 +171,7 @@ fn the_released_state_opens_whole() {
 }
 
 #[test]
-fn an_older_file_format_is_migrated() {
-    for crashed in [false, true] {
-        let directory = Directory::released();
-        directory.convert_to_file_format_2(crashed);
-        fs::write(directory.file().with_added_extension("new"), "left by an interrupted migration").unwrap();
-        assert_whole(&directory);
-        assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 3, "database, identity and lock");
-    }
-}
-
-#[test]
-fn an_older_file_that_cannot_be_migrated_is_left_unchanged() {
-    let directory = Directory::released();
-    directory.convert_to_file_format_2(false);
-    directory.edit(|content| content.truncate(8192));
-    assert!(directory.refused_unchanged().to_string().contains("migration from redb file format 2 failed"));
+fn an_older_file_format_is_refused_unchanged() {
     for format in [1, 2] {
         let mislabelled = Directory::released();
         mislabelled.edit(|content| COMMIT_SLOTS.iter().for_each(|slot| content[*slot] = format));

@@ -24,6 +24,7 @@ mod cni;
 mod daemon_pods;
 mod elect;
 mod error;
+mod events;
 mod files;
 mod flags;
 mod founding;

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
-use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Api, Client, Resource};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::quota::Overflow;
 use tokio::time::{sleep, timeout};
 
+use crate::events::Recorder;
 use crate::services::DaemonClient;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ impl Overflows {
 
     /// Never returns.
     pub(crate) async fn publish(self, client: Client, node: String, daemon: Daemon) {
-        let recorder = Recorder::new(client.clone(), Reporter { controller: "meshwork".into(), instance: Some(node) });
+        let mut recorder = Recorder::new(client.clone(), &node);
         let (mut daemon, mut due_at) = (DaemonClient::new(daemon), BTreeMap::<Overflow, Instant>::new());
         loop {
             sleep(POLL_INTERVAL).await;
@@ -64,7 +64,7 @@ impl Overflows {
                 {
                     continue;
                 }
-                let sent = timeout(REQUEST_TIMEOUT, warn(&client, &recorder, &overflow)).await;
+                let sent = timeout(REQUEST_TIMEOUT, warn(&client, &mut recorder, &overflow)).await;
                 if let Ok(Err(error)) = &sent {
                     tracing::debug!(%error, "failed to publish an event");
                 }
@@ -81,7 +81,7 @@ impl Overflows {
 }
 
 /// Does nothing if the object is gone or belongs to another cluster.
-async fn warn(client: &Client, recorder: &Recorder, overflow: &Overflow) -> kube::Result<()> {
+async fn warn(client: &Client, recorder: &mut Recorder, overflow: &Overflow) -> kube::Result<()> {
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", &overflow.kind));
     let objects = match overflow.kind.as_str() {
         "Namespace" => Api::<DynamicObject>::all_with(client.clone(), &kind),
@@ -91,12 +91,5 @@ async fn warn(client: &Client, recorder: &Recorder, overflow: &Overflow) -> kube
     let found =
         objects.list_metadata(&ListParams::default().fields(&format!("metadata.name={}", overflow.name))).await?;
     let Some(object) = found.items.first() else { return Ok(()) };
-    let event = Event {
-        type_: EventType::Warning,
-        reason: "MeshworkQuotaExceeded".to_owned(),
-        note: Some(overflow.message.clone()),
-        action: "Watch".to_owned(),
-        secondary: None,
-    };
-    recorder.publish(&event, &object.object_ref(&kind)).await
+    recorder.warn("MeshworkQuotaExceeded", &overflow.message, &object.object_ref(&kind)).await
 }

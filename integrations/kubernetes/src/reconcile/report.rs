@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
-use kube::runtime::events::{Event, EventType, Recorder, Reporter as Author};
 use kube::{Api, Client, Resource};
 use meshwork_api::client::ClientError;
 use meshwork_api::model::{Lease, Status};
 
 use super::condition::NodeCondition;
 use crate::error::has_code;
+use crate::events::Recorder;
 use crate::own_node::OwnNode;
 
 /// Time allowed for a daemon restart before scheduling to this node is blocked.
@@ -38,8 +38,7 @@ pub(super) struct Reporter {
 
 impl Reporter {
     pub(super) fn new(client: Client, own: OwnNode, node: &str) -> Self {
-        let author = Author { controller: "meshwork".into(), instance: Some(node.to_owned()) };
-        let recorder = Recorder::new(client.clone(), author);
+        let recorder = Recorder::new(client.clone(), node);
         let node = node.to_owned();
         Self {
             condition: NodeCondition::new(own),
@@ -80,15 +79,15 @@ impl Reporter {
             ..ObjectReference::default()
         };
         let reasons: BTreeSet<String> = reasons.into_iter().take(MAX_REASONS).collect();
-        for reason in reasons.difference(&self.reasons) {
-            self.warn("MeshworkUnhealthy", reason.clone(), &node).await;
+        let published = std::mem::replace(&mut self.reasons, reasons.clone());
+        for reason in reasons.difference(&published) {
+            self.warn("MeshworkUnhealthy", reason, &node).await;
         }
-        self.reasons = reasons;
         if std::mem::replace(&mut self.cni_warning, cni_warning.clone()) != cni_warning
             && let Some(warning) = cni_warning
         {
             tracing::warn!("{warning}");
-            self.warn("MeshworkPluginMissing", warning, &node).await;
+            self.warn("MeshworkPluginMissing", &warning, &node).await;
         }
     }
 
@@ -109,7 +108,7 @@ impl Reporter {
     }
 
     /// Returns true if the event was published or the pod no longer exists.
-    async fn report_quarantine(&self, lease: &Lease) -> bool {
+    async fn report_quarantine(&mut self, lease: &Lease) -> bool {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), &lease.pod.namespace);
         // Pod events are looked up by UID.
         let pod = match pods.get_metadata(&lease.pod.name).await {
@@ -120,13 +119,11 @@ impl Reporter {
         let reason = format!(
             "Pod is quarantined because its IP address now belongs to node {owner}; delete the pod to get a new address"
         );
-        self.warn("MeshworkAddressLost", reason, &pod.object_ref(&())).await
+        self.warn("MeshworkAddressLost", &reason, &pod.object_ref(&())).await
     }
 
-    async fn warn(&self, reason: &str, note: String, about: &ObjectReference) -> bool {
-        let (type_, reason, action) = (EventType::Warning, reason.to_owned(), "Watch".to_owned());
-        let event = Event { type_, reason, note: Some(note), action, secondary: None };
-        let published = self.recorder.publish(&event, about).await;
+    async fn warn(&mut self, reason: &'static str, note: &str, about: &ObjectReference) -> bool {
+        let published = self.recorder.warn(reason, note, about).await;
         published.inspect_err(|error| tracing::debug!(%error, "failed to publish an event")).is_ok()
     }
 }

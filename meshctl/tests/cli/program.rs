@@ -1,14 +1,9 @@
 //! Runs the binary against a mock daemon in private network namespaces.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
-#[path = "../../crates/attach/src/fake_meshd.rs"]
-mod fake_meshd;
-
 use std::path::Path;
 use std::process::{Command, Output};
 
-use fake_meshd::{GATEWAYS, NODE, Scene};
+use crate::fake_meshd::{GATEWAYS, NODE, Scene};
 use serde_json::Value;
 
 fn meshctl(socket: &Path, arguments: &str) -> Output {

@@ -1,10 +1,5 @@
 //! The guards of `meshctl ui`, against a mock daemon. `make test-ui` tests the page in a browser.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
-#[path = "fixtures/plugin.rs"]
-mod plugin;
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixListener;
@@ -13,7 +8,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use plugin::Workstation;
+use crate::plugin::Workstation;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,5 @@
 //! `meshctl policy check` and `explain` on files, without a daemon.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
 use std::process::Command;
 
 use serde_json::{Value, json};

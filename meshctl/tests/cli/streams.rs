@@ -1,17 +1,12 @@
 //! Streaming commands against a mock daemon: `--timeout`, older nodes, and `flows` through the kubectl plugin.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
-#[path = "fixtures/plugin.rs"]
-mod plugin;
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use plugin::Workstation;
+use crate::plugin::Workstation;
 use serde_json::{Value, json};
 
 /// Only ends a failed test.

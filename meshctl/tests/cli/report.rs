@@ -1,10 +1,5 @@
 //! `meshctl report` without a working daemon, and through a stub of kubectl. The lab tests it with a real daemon.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
-#[path = "fixtures/plugin.rs"]
-mod plugin;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -14,8 +9,8 @@ use std::os::unix::net::UnixListener;
 use std::process::Output;
 use std::thread;
 
+use crate::plugin::Workstation;
 use flate2::read::GzDecoder;
-use plugin::Workstation;
 use serde_json::Value;
 
 /// Runs a command against mock metrics endpoints: that of meshd works, and that of mesh-npc is unavailable.

@@ -1,7 +1,5 @@
 //! Aliases, colour, clock times and progress, against a mock daemon that serves the released JSON samples.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Command, Stdio};
@@ -15,7 +13,7 @@ const MESHCTL: &str = env!("CARGO_BIN_EXE_meshctl");
 
 /// The released sample of an API type, with some keys replaced.
 fn sample(model: &str, changes: Value) -> Value {
-    let mut lines = include_str!("../../crates/api/tests/released_json.txt").lines();
+    let mut lines = include_str!("../../../crates/api/tests/released_json.txt").lines();
     let text = lines.find_map(|line| line.strip_prefix(model)?.strip_prefix(' ')).unwrap();
     let mut value: Value = serde_json::from_str(text).unwrap();
     value.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());

@@ -1,14 +1,9 @@
 //! The kubectl plugin in a cluster where the tenant `a` imitates Meshwork and flannel. kubectl is a stub.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
-
 #[allow(dead_code, reason = "shared with other test binaries")]
-#[path = "fixtures/plugin.rs"]
-mod plugin;
-
 use std::fs;
 
-use plugin::Workstation;
+use crate::plugin::Workstation;
 use serde_json::{Value, json};
 
 const FORBIDDEN: &str = "echo 'Error from server (Forbidden): cannot get resource' >&2; exit 1";

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use meshwork_gossip::limits::{GATEWAY_RINGS, GATEWAYS, MAX_LINKS, NEAR_LINKS};
 
-use crate::graph::{components, diameter, largest_part};
-use crate::world::{DETECTION, World};
+use super::graph::{components, diameter, largest_part};
+use super::world::{DETECTION, World};
 use meshwork_simulator::Random;
 use meshwork_simulator::random::{schedules, seed};
 

@@ -12,7 +12,7 @@ use meshwork_gossip::neighbours::{
 use meshwork_simulator::Random;
 use meshwork_wire::PeerId;
 
-use crate::graph::{Graph, components};
+use super::graph::{Graph, components};
 
 /// The time step.
 pub(crate) const ROUND: Duration = Duration::from_millis(100);
