@@ -95,20 +95,12 @@ impl Filters {
 
     /// Returns whether the guard rules were written.
     pub(super) fn reconcile(&mut self, overlay: &Overlay, routing: &PolicyRouting) -> Result<bool> {
-        let mut script = guard::script(overlay);
-        node_traffic::firewall::append(&mut script, overlay, routing.nodes());
-        self.perimeter.append(&mut script, overlay);
-        let (subnets, has_node_traffic) = (routing.subnets(), routing.nodes().is_some());
-        subnet_traffic::firewall::append(&mut script, overlay, subnets, has_node_traffic, self.tcp_listener);
-        isolation::append(&mut script, overlay, &self.isolation);
+        let (nodes, subnets, native) = (routing.nodes(), routing.subnets(), routing.native());
+        let script = compose(overlay, &self.perimeter, nodes, subnets, native, &self.isolation, self.tcp_listener);
         if !self.perimeter.migrating_from.is_empty() {
-            migration::append(&mut script, overlay, &self.perimeter.migrating_from, routing.nodes().is_some());
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
         }
-        proxy_source::append(&mut script, overlay, self.perimeter.has_service_proxy);
-        let has_dnat = routing.nodes().is_some() || routing.subnets().is_some();
-        native::firewall::append(&mut script, overlay, routing.native(), has_dnat);
         let outdated = script != self.installed;
         if outdated {
             self.apply(&script)?;
@@ -157,4 +149,26 @@ fn apply(transactions: &mut Transactions, script: &str) -> Result<()> {
     nft::apply(script)?;
     transactions.note(before, firewall_generation()?);
     Ok(())
+}
+
+pub(super) fn compose(
+    overlay: &Overlay,
+    perimeter: &Perimeter,
+    nodes: Option<&node_traffic::NodeTraffic>,
+    subnets: Option<&subnet_traffic::SubnetTraffic>,
+    native: Option<&native::NativeTraffic>,
+    isolation: &Isolation,
+    tcp_listener: Option<SocketAddr>,
+) -> String {
+    let mut script = guard::script(overlay);
+    node_traffic::firewall::append(&mut script, overlay, nodes);
+    perimeter.append(&mut script, overlay);
+    subnet_traffic::firewall::append(&mut script, overlay, subnets, nodes.is_some(), tcp_listener);
+    isolation::append(&mut script, overlay, isolation);
+    if !perimeter.migrating_from.is_empty() {
+        migration::append(&mut script, overlay, &perimeter.migrating_from, nodes.is_some());
+    }
+    proxy_source::append(&mut script, overlay, perimeter.has_service_proxy);
+    native::firewall::append(&mut script, overlay, native, nodes.is_some() || subnets.is_some());
+    script
 }

@@ -34,6 +34,8 @@ mod proxy_source;
 pub mod purge;
 mod reconcile;
 mod rules;
+#[cfg(test)]
+mod ruleset;
 pub(crate) mod service_flows;
 pub mod services;
 pub(crate) mod subnet_traffic;

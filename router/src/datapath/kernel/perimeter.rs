@@ -32,15 +32,15 @@ const MAX_RECORD_BYTES: usize = 64;
 /// What may cross the edge of the overlay on this host.
 #[derive(Default)]
 pub(crate) struct Perimeter {
-    allowed_sources: Vec<IpNet>,
+    pub(super) allowed_sources: Vec<IpNet>,
     /// The ranges of `--migrate-from`.
     pub(super) migrating_from: Vec<IpNet>,
     pub(super) has_service_proxy: bool,
     /// Set while BGP is on.
     pub(super) announced: Option<OutsideAccess>,
-    restrict_transit: bool,
+    pub(super) restrict_transit: bool,
     /// For each entry of [`FORWARDING`], whether the host had it off.
-    enabled_by_us: [bool; 2],
+    pub(super) enabled_by_us: [bool; 2],
     /// Keeps `enabled_by_us` across restarts and purges. Like the sysctls, it is valid for one boot.
     record: Option<PathBuf>,
 }
