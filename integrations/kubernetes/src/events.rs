@@ -16,10 +16,12 @@ use crate::error::has_code;
 /// A warning that was absent for this long starts a new event.
 const SERIES_GAP: Duration = Duration::from_secs(360);
 
-/// The API server rejects a longer note.
+/// The API server rejects an event with a longer note or instance name.
 const MAX_NOTE_BYTES: usize = 1024;
+const MAX_INSTANCE_BYTES: usize = 128;
 
-/// The reason, the object's UID, and the note without its figures.
+/// The reason, the object's UID, and the note without its digits, because durations and counts change while the problem stays
+/// the same. Notes that differ only in an address therefore share an event too.
 type Warning = (&'static str, Option<String>, String);
 
 struct Series {
@@ -36,7 +38,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn new(client: Client, node: &str) -> Self {
-        Self { client, node: node.to_owned(), recent: BTreeMap::new() }
+        Self { client, node: node[..node.floor_char_boundary(MAX_INSTANCE_BYTES)].to_owned(), recent: BTreeMap::new() }
     }
 
     pub(crate) async fn warn(&mut self, reason: &'static str, note: &str, about: &ObjectReference) -> kube::Result<()> {

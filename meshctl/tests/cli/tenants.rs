@@ -1,6 +1,5 @@
 //! The kubectl plugin in a cluster where the tenant `a` imitates Meshwork and flannel. kubectl is a stub.
 
-#[allow(dead_code, reason = "shared with other test binaries")]
 use std::fs;
 
 use crate::plugin::Workstation;

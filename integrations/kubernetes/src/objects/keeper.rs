@@ -135,7 +135,14 @@ impl Keeper {
             let current = observed.borrow_and_update().clone();
             if let Some(in_use) = self.feed.last_in_use.send_replace(None).filter(|_| self.object == Object::Addresses)
             {
+                let is_replaced = !matches!(&current, Observed::Present(found) if *found == in_use);
                 (self.copy, self.is_current) = (in_use, true);
+                // This process may end before the ledger is restored.
+                if let Some(copies) = self.copies.as_ref().filter(|_| is_replaced)
+                    && let Err(error) = self.object.save(copies, &self.copy)
+                {
+                    tracing::warn!(%error, "cannot save this node's copy of the ledger; free space in the state directory");
+                }
             }
             let (found, delay) = match current {
                 Observed::Unknown => continue,
