@@ -3,7 +3,7 @@
 //! [`NodeState`] owns one directory: `identity` (the key seed), `meshwork.redb` (everything else) and `lock` (held while a
 //! daemon runs). The database records its peer id. If it or the identity is corrupt, mismatched or missing, both are moved
 //! aside, so that the node restarts as a new peer and cannot allocate an address twice. Every change is one durable
-//! transaction. A database in an older format is migrated, and one in a newer format is refused and left unchanged.
+//! transaction. A database in another format is refused and left unchanged.
 //!
 //! Mesh secrets are separate files: see [`load_secret_files`] and [`create_secret`].
 

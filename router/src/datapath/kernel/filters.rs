@@ -151,6 +151,7 @@ fn apply(transactions: &mut Transactions, script: &str) -> Result<()> {
     Ok(())
 }
 
+/// The script for the table `inet meshwork`. Some features insert at the front of chains, so the order of calls decides precedence.
 pub(super) fn compose(
     overlay: &Overlay,
     perimeter: &Perimeter,
