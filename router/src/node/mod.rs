@@ -340,7 +340,6 @@ impl Node {
         }
         self.peering.review(now, &mut self.mesh.link_driver());
         if self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel) {
-            self.io.kernel.set_tcp_listener(self.fallback.listening());
             (self.dirty.record, self.dirty.overlay) = (true, true);
         }
         self.apply_peering_outputs();

@@ -89,6 +89,7 @@ impl Node {
             self.update_pools(now);
             self.update_dns_clients();
             self.native.flush(&self.vxlan, |traffic| self.io.kernel.set_native_traffic(traffic));
+            self.io.kernel.set_tcp_listener(self.fallback.listening());
             self.io.kernel.apply(self.overlay());
             self.subscriptions.links_changed();
         }
