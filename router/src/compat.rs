@@ -1,4 +1,4 @@
-//! Released names of items that have been moved or renamed.
+//! Released names of items that have been moved or renamed, and released entry points that the daemon does not use.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,48 @@ pub mod addresses {
     pub use crate::ipam::allocator::{LivenessMarker as SignOfLife, StoreError as RememberError, *};
 }
 
+pub(crate) mod daemon {
+    use crate::config::{Flags, Settings};
+    use crate::daemon::{StartError, main_with};
+
+    /// Like [`main_with`], with the defaults of all other settings.
+    ///
+    /// # Errors
+    /// [`StartError`] names the cause and the remedy.
+    pub fn main(flags: Flags) -> Result<(), StartError> {
+        main_with(Settings { flags, ..Settings::default() })
+    }
+}
+
 pub(crate) mod node {
+    use tokio::sync::mpsc;
+
+    use crate::config::{Config, Resolved, Settings, TcpConfig};
+    use crate::ipam::allocator::AddressEvent;
+    use crate::node::{Ended, FatalError, Parts, Requests, event_loop};
     pub use crate::node::{
         ExportError as OfferError, FatalError as Lost, Requests as Questions, StaticRecordError as GivenNameError,
         describe_lease as who, multicast_config as group_terms,
     };
+    use crate::peering::control::LinkEvent;
     #[doc(hidden)]
     pub use crate::peering::duplicates::reencode_identity_message as twin_message_again;
+
+    /// Runs the event loop, without optional features, until `stop` resolves or a successor takes over. Kernel objects stay.
+    ///
+    /// # Errors
+    /// [`FatalError`] if the node cannot continue.
+    pub async fn run(
+        parts: Parts,
+        requests: Requests,
+        link_events: mpsc::Receiver<LinkEvent>,
+        addresses: mpsc::UnboundedReceiver<AddressEvent>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Ended, FatalError> {
+        let defaults = Resolved::new(Config::clone(&parts.config), Settings::default());
+        let settings = Resolved { tcp: TcpConfig::default(), ..defaults.expect("the defaults enable nothing") };
+        event_loop::run(parts, &settings, requests, link_events, addresses, stop).await
+    }
 }
 
 /// Released methods that now belong to [`crate::store::Store`].

@@ -98,15 +98,12 @@ pub struct HostSettings {
 }
 
 impl HostSettings {
-    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if self.allow_source.len() > MAX_ALLOWED_SOURCES {
             let message = format!("more than {MAX_ALLOWED_SOURCES} entries; use shorter prefixes");
             return Err(ConfigError::value("--allow-source", message));
         }
-        self.cluster_ranges.validate()?;
-        self.subnets.validate()?;
-        self.tcp.resolve(|_| None)?;
-        self.node_encryption.validate()
+        Ok(())
     }
 }
 

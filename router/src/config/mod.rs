@@ -1,6 +1,7 @@
 //! The daemon's configuration: one struct, resolved from flags, environment and file in that order of precedence.
 //!
-//! [`flags`] declares the settings. Invalid or contradictory values are rejected here, before the host is modified.
+//! [`Settings`] declares the settings, each feature in its own file. `Resolved` rejects invalid or contradictory values before
+//! the host is modified.
 
 mod bgp;
 mod bgp_peer;
@@ -21,6 +22,7 @@ mod pods;
 mod proxy;
 mod recovery;
 mod resolve;
+mod resolved;
 mod ring_start;
 mod service_proxy;
 mod subnet_routes;
@@ -49,6 +51,7 @@ pub(crate) use node_encryption::{ExemptPort, NodeEncryption};
 pub use pods::PodSettings;
 pub(crate) use proxy::Proxy;
 pub use recovery::{IpamRecovery, RecoverySettings};
+pub(crate) use resolved::Resolved;
 pub use ring_start::{RingStart, SeedName};
 pub(crate) use service_proxy::{ServiceProxyConfig, ServiceProxySettings};
 #[doc(hidden)]

@@ -53,13 +53,13 @@ impl ServiceProxyConfig {
 }
 
 impl ServiceProxySettings {
-    /// `None` if the proxy is off or is not going to run.
+    /// `None` if the proxy is off.
     pub(crate) fn resolve(
         &self,
         server: Option<Server>,
         config: &Config,
     ) -> Result<Option<ServiceProxyConfig>, ConfigError> {
-        if !self.service_proxy || config.purge {
+        if !self.service_proxy {
             return Ok(None);
         }
         if self.node_port_address.len() > MAX_NODE_PORT_RANGES {

@@ -100,9 +100,6 @@ impl TcpSettings {
             None => first(["HTTPS_PROXY", "https_proxy"])
                 .and_then(|url| Proxy::parse(&url, &exceptions).inspect_err(|cause| proxy_problem = Some(*cause)).ok()),
         };
-        if let Some(cause) = proxy_problem {
-            tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
-        }
         let dials = self.tcp_fallback == Mode::Auto;
         let proxy = proxy.filter(|_| dials);
         Ok(TcpConfig { listen: self.tcp_listen, advertise: self.tcp_advertise.clone(), dials, proxy, proxy_problem })

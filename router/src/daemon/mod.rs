@@ -17,7 +17,6 @@ mod secrets;
 mod servers;
 mod signals;
 
-use std::env;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -35,7 +34,7 @@ use meshwork_sys::netlink::{Netlink, TableFamily, firewall_table};
 use meshwork_sys::nft;
 use meshwork_sys::process::raise_open_file_limit;
 use meshwork_sys::tun::{Tun, TunOptions};
-use meshwork_tunnel::{DatapathOptions, MulticastConfig, RelayConfig, SeekRelays, Tunnel, TunnelConfig};
+use meshwork_tunnel::{MulticastConfig, RelayConfig, SeekRelays, Tunnel, TunnelConfig};
 use meshwork_wire::record::Ranges;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
@@ -44,10 +43,7 @@ use self::carrier::{Carried, Carrier};
 use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
-use crate::config::{
-    BYTES_PER_MBIT, Config, DiagnosticsSettings, Flags, HostFirewall, HostSettings, PodSettings, RecoverySettings,
-    RingStart, ServiceProxyConfig, Settings, Takeover, meaningless_variables,
-};
+use crate::config::{BYTES_PER_MBIT, Config, DiagnosticsSettings, Resolved, RingStart, Settings, Takeover};
 use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::guard;
@@ -66,6 +62,7 @@ use crate::service_proxy::ServiceProxy;
 use crate::takeover::{Predecessor, TakeoverError, TakeoverQueue, TakeoverServer, notify_service_manager};
 use crate::tasks::{heap, multicast_policy, sandboxes};
 
+pub use crate::compat::daemon::*;
 pub use error::StartError;
 
 /// Queued link events, up to 64 KB each. When the queue is full, QUIC flow control slows the senders.
@@ -75,39 +72,22 @@ const LINK_EVENTS: usize = 256;
 ///
 /// # Errors
 /// [`StartError`] names the cause and the remedy.
-pub fn main(flags: Flags) -> Result<(), StartError> {
-    main_with(Settings { flags, ..Settings::default() })
-}
-
-/// Like [`main`], with all settings.
-///
-/// # Errors
-/// [`StartError`] names the cause and the remedy.
-pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }: Settings) -> Result<(), StartError> {
-    host.validate()?;
-    let is_idle = flags.idle;
-    let api_server = meshwork_kubernetes::Server::find(flags.kubeconfig.as_deref());
-    let mut config = flags.resolve(&host_name())?;
-    host.migration.apply(&mut config)?;
-    let bgp = host.bgp.resolve(&config.overlay_ranges(), api_server.clone())?;
-    host.native.validate(&config)?;
-    let log = LogFilter::start_with(&config.log, log_format).map_err(StartError::Log)?;
-    if is_idle {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        return runtime.block_on(idle::wait(&config.socket));
+pub fn main_with(settings: Settings) -> Result<(), StartError> {
+    let settings = Resolved::new(settings.flags.clone().resolve(&host_name())?, settings)?;
+    let config = &settings.config;
+    let log = LogFilter::start_with(&config.log, settings.log_format).map_err(StartError::Log)?;
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    if settings.is_idle {
+        return runtime()?.block_on(idle::wait(&config.socket));
     }
-    let variables =
-        env::vars_os().filter(|(_, value)| !value.is_empty()).filter_map(|(name, _)| name.into_string().ok());
-    config.meaningless = meaningless_variables(variables);
-    let proxy = host.service_proxy.resolve(api_server, &config)?;
     if config.check {
-        return tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(preflight::check(&config));
+        return runtime()?.block_on(preflight::check(config));
     }
     require_capabilities()?;
     if config.purge {
-        crate::bgp::purge(&config)?;
+        crate::bgp::purge(config)?;
         purge_everything()?;
-        ServiceProxy::remove_files(&config);
+        ServiceProxy::remove_files(config);
         leftovers::remove_runtime_files(&config.socket);
         leftovers::remove_caches(&config.socket, &config.state_dir);
         leftovers::report_vpc_routes(&config.state_dir);
@@ -116,17 +96,16 @@ pub fn main_with(Settings { flags, log_format, host, pods, recovery, datapath }:
     }
     // Checks that nftables works. Without it, nothing stops packets from leaving unencrypted.
     nft::list_table("inet", guard::TABLE_NAME)?;
-    if let Some(bgp) = &bgp {
+    if let Some(bgp) = &settings.bgp {
         crate::bgp::check_ranges(bgp)?;
-        crate::bgp::check_passwords(bgp, &config)?;
+        crate::bgp::check_passwords(bgp, config)?;
     }
     supervisor::install();
     match raise_open_file_limit() {
         Ok(limit) => tracing::debug!(limit, "raised the open file limit"),
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(run(config, (&host, &pods, &recovery, datapath.options()), proxy, bgp, log))
+    runtime()?.block_on(run(&settings, log))
 }
 
 fn require_capabilities() -> Result<(), StartError> {
@@ -184,28 +163,22 @@ struct Ports {
     path: SocketPath,
 }
 
-async fn run(
-    config: Config,
-    settings: (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
-    proxy: Option<ServiceProxyConfig>,
-    bgp: Option<crate::config::BgpConfig>,
-    log: LogFilter,
-) -> Result<(), StartError> {
-    let tcp = settings.0.tcp.resolve(|name| env::var(name).ok())?;
-    let Opened { host, keychain, mut ports, signals } = open(&config).await?;
+async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
+    let config = &settings.config;
+    if let Some(cause) = settings.tcp.proxy_problem {
+        tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
+    }
+    let Opened { host, keychain, mut ports, signals } = open(config).await?;
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
-    let config = Arc::new(config);
     let found_tun = Netlink::connect()?.link(TUN_NAME)?.is_some();
     let found_datapath = found_tun && firewall_table(TableFamily::Inet, guard::TABLE_NAME)?.is_some();
     let (node, requests) = NodeHandle::new();
     let seek = node::relay_finder(node.clone());
     let (queries, query_queue) = multicast_policy::channel();
-    let groups = node::multicast_config(&config, node.clone(), queries)?;
+    let groups = node::multicast_config(config, node.clone(), queries)?;
     let has_multicast = groups.is_some();
-    let parts =
-        assemble(Arc::clone(&config), settings, host, ports.carrier, (seek, groups), link_sender, address_sender)
-            .await?;
+    let parts = assemble(settings, host, ports.carrier, (seek, groups), link_sender, address_sender).await?;
     ports.path.0.clone_from(&config.socket);
 
     let (allocator, kernel) = (parts.allocator.clone(), Arc::clone(&parts.kernel));
@@ -215,7 +188,7 @@ async fn run(
     let listener_state = Arc::new(watch::Sender::new(ListenerState::Open));
     let listeners = (&ports.api, &ports.metrics);
     let takeover =
-        TakeoverServer::new(&config, listeners, Arc::clone(&listener_state), allocator.clone(), node.clone())?;
+        TakeoverServer::new(config, listeners, Arc::clone(&listener_state), allocator.clone(), node.clone())?;
     let (successors, queue) = TakeoverQueue::new();
     let takeover_task = supervisor::spawn("takeover listener", takeover.run(queue));
     let (policy, dns) = (parts.policy.clone(), parts.dns.clone());
@@ -229,15 +202,16 @@ async fn run(
     let watch_disk = health::disk::watch(config.state_dir.clone(), allocator.store().clone(), node.clone());
     supervisor::spawn("disk check", watch_disk);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
-    let service_proxy = ServiceProxy::start(proxy, &config, node.clone(), listener_state.subscribe())?;
-    let bgp = crate::bgp::start(bgp, &config, &node, service_proxy.clone(), found_datapath)?;
+    let service_proxy =
+        ServiceProxy::start(settings.service_proxy.clone(), config, node.clone(), listener_state.subscribe())?;
+    let bgp = crate::bgp::start(settings.bgp.clone(), config, &node, service_proxy.clone(), found_datapath)?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
-    let rotator = Rotator::new(Arc::clone(&config), node.clone(), parts.control.exchange_dialer(), keychain);
+    let rotator = Rotator::new(Arc::clone(config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
-    let reload = secrets::reload(Arc::clone(&config), signals.hangup, node.clone(), credentials.rotator());
+    let reload = secrets::reload(Arc::clone(config), signals.hangup, node.clone(), credentials.rotator());
     supervisor::spawn("secret reloader", reload);
     let streams = StreamSlots::default();
-    let departing = settings.0.ephemeral.timeout().map(|_| (allocator.clone(), node.clone()));
+    let departing = settings.ephemeral_timeout_s.map(|_| (allocator.clone(), node.clone()));
     let services = Services { node, allocator, kernel, log, streams, policy, policy_controller, dns, successors };
     let mut context = Context::new(services, Some(credentials));
     context.service_proxy = service_proxy;
@@ -251,7 +225,7 @@ async fn run(
             departure::leave(allocator, node).await;
         }
     };
-    let ended = node::run_with(parts, settings.0, tcp, requests, link_events, address_events, stop).await;
+    let ended = node::event_loop::run(parts, settings, requests, link_events, address_events, stop).await;
     drop(bgp);
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
@@ -274,21 +248,21 @@ async fn run(
 
 /// Creates the TUN device and starts all threads and sockets, the datapath first.
 async fn assemble(
-    config: Arc<Config>,
-    (settings, pods, recovery, datapath): (&HostSettings, &PodSettings, &RecoverySettings, DatapathOptions),
+    settings: &Resolved,
     host: Host,
     carrier: Carrier,
     (seek, groups): (SeekRelays, Option<MulticastConfig>),
     link_events: mpsc::Sender<LinkEvent>,
     address_events: mpsc::UnboundedSender<AddressEvent>,
 ) -> Result<Parts, StartError> {
+    let config = Arc::clone(&settings.config);
     let mut netlink = Netlink::connect()?;
     let underlay = Underlay::reader(&config)(&mut netlink)?;
     let mtu = config.mtu.unwrap_or_else(|| underlay.pod_mtu());
     let mut ipam = restore(&config, &host)?;
     refuse_overlap(&underlay, &ipam)?;
-    pods.apply(&mut ipam);
-    recovery.apply(&mut ipam);
+    settings.pods.apply(&mut ipam);
+    settings.recovery.apply(&mut ipam);
     ipam.keep_apart(config.pools.clone());
     ipam.withhold(crate::floating::saved_addresses(&config));
     // Must precede reconciliation: routes may be the only trace of leases that the disk has lost.
@@ -305,10 +279,10 @@ async fn assemble(
         groups,
     };
     disk_reserve::replenish(&config.state_dir);
-    let perimeter = Perimeter::new(settings, config.state_dir.join("forwarding"));
+    let perimeter = Perimeter::new(&settings.perimeter, config.state_dir.join("forwarding"));
     let Carried { tun, socket, estate, sessions } = carrier.carry(&mut netlink, &config).await?;
     let sink = Box::new(QueueSink(Arc::clone(&control_queue)));
-    let tunnel = Tunnel::start_with(datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;
+    let tunnel = Tunnel::start_with(settings.datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;
     tunnel.set_mirrors(&ProbeAddresses::of(config.range4, config.range6).map(|probe| (probe.pod, probe.mirror)));
     tunnel.set_shared_sources(&settings.migration.migrate_from);
     let (reset_key, listen) = (reset_key(&identity), socket.local_address());
@@ -325,8 +299,7 @@ async fn assemble(
     // The queue is still empty, so this precedes every lease.
     allocator.set_pools(crate::pools::restored_table(&config, allocator.store().restored().pools.as_deref()), None);
     let held = guard::on_loopback(&nft::list_table("inet", guard::TABLE_NAME)?.unwrap_or_default());
-    let manage_firewall = settings.host_firewall == HostFirewall::Auto;
-    let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, manage_firewall)?);
+    let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, settings.manages_firewall)?);
     let policy = PolicyGate::new(config.policy_wait, allocator.store().restored().policy_controller);
     kernel.protect_policy(policy.needs_interlock());
     let start_dns = |dns| Dns::start_with_aliases(dns, &held, &config.state_dir, &settings.migration.dns_alias);

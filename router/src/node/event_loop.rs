@@ -7,7 +7,7 @@ use meshwork_dns::ClusterDns;
 use tokio::sync::{mpsc, watch};
 
 use super::{Ended, FatalError, Node, Parts, Requests};
-use crate::config::{HostSettings, TcpConfig};
+use crate::config::Resolved;
 use crate::ipam::allocator::AddressEvent;
 use crate::peering::control::LinkEvent;
 
@@ -15,31 +15,16 @@ use crate::peering::control::LinkEvent;
 const MAX_BATCH: Duration = Duration::from_millis(5);
 
 /// Runs the event loop until `stop` resolves or a successor takes over, then closes links and threads. Kernel objects stay.
-///
-/// # Errors
-/// [`FatalError`] if the node cannot continue.
-pub async fn run(
+pub(crate) async fn run(
     parts: Parts,
-    requests: Requests,
-    link_events: mpsc::Receiver<LinkEvent>,
-    addresses: mpsc::UnboundedReceiver<AddressEvent>,
-    stop: impl Future<Output = ()>,
-) -> Result<Ended, FatalError> {
-    run_with(parts, &HostSettings::default(), TcpConfig::default(), requests, link_events, addresses, stop).await
-}
-
-/// Like [`run`], with the settings that [`Parts`] lacks.
-pub(crate) async fn run_with(
-    parts: Parts,
-    settings: &HostSettings,
-    tcp: TcpConfig,
+    settings: &Resolved,
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
-    let (mut node, mut inputs) = Node::new(parts, settings, tcp, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, settings, Instant::now());
     node.rpc.set_diagnostics(settings.diagnostics.resolve(&node.mesh.config().state_dir));
     let kernel = Arc::clone(&node.io.kernel);
     let fallback_changed = node.fallback.changed();

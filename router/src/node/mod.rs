@@ -14,7 +14,7 @@
 
 mod batching;
 mod dispatch;
-mod event_loop;
+pub(crate) mod event_loop;
 mod group_commit;
 mod handle;
 mod io;
@@ -35,15 +35,13 @@ use meshwork_wire::record::Encryption;
 use tokio::sync::mpsc;
 
 use self::batching::Batch;
-pub use self::event_loop::run;
-pub(crate) use self::event_loop::run_with;
 use self::group_commit::GroupCommit;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
 use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
 use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
-use crate::config::{ExemptPort, HostSettings, TcpConfig};
+use crate::config::{ExemptPort, Resolved};
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::subnet_traffic::MeshPorts;
@@ -177,7 +175,7 @@ struct Dirty {
 }
 
 impl Node {
-    fn new(parts: Parts, settings: &HostSettings, tcp: TcpConfig, now: Instant) -> (Self, Inputs) {
+    fn new(parts: Parts, settings: &Resolved, now: Instant) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -212,7 +210,7 @@ impl Node {
         let mut exempt_ports = settings.node_encryption.exempt_ports([parts.listen.port(), config.vxlan_port]);
         exempt_ports
             .iter_mut()
-            .for_each(|ports| ports.extend(tcp.listen.map(|address| ExemptPort::tcp(address.port()))));
+            .for_each(|ports| ports.extend(settings.tcp.listen.map(|address| ExemptPort::tcp(address.port()))));
 
         let mut node = Self {
             process: Process {
@@ -230,7 +228,7 @@ impl Node {
             work: Work::default(),
             rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity), crate::access::callers_of),
             fallback: Fallback::new(
-                tcp,
+                settings.tcp.clone(),
                 Arc::clone(&identity),
                 &mesh,
                 (&parts.tunnel, &parts.control_queue),
@@ -244,7 +242,7 @@ impl Node {
             ephemeral: EphemeralNodes::new(
                 now,
                 &mut mesh.writer(),
-                settings.ephemeral.timeout(),
+                settings.ephemeral_timeout_s,
                 restored.ephemeral_nodes.clone(),
             ),
             publisher: Publisher::default(),
@@ -259,7 +257,7 @@ impl Node {
             endpoints: Endpoints::new(now, &config),
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
-            native: NativeRouting::start(now, &mesh, settings.native.native_routing, &mut netlink),
+            native: NativeRouting::start(now, &mesh, settings.native_routing, &mut netlink),
             zone: MeshZone::new(now, mesh.me()),
             static_records: StaticRecords::new(now, &mut mesh.writer(), restored.dns_records.clone()),
             exports: Exports::new(restored.exports.clone()),
