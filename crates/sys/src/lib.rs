@@ -16,6 +16,8 @@
 //! - [`heap`]: releasing free memory
 //! - [`boot`]: boot ID and uptime
 //! - [`disk`]: free space and inodes
+//! - [`file`](mod@file): atomic file replacement
+//! - [`subprocess`]: running a program with a deadline and an output limit
 //! - [`sysctl`], [`capability`], [`process`]: kernel settings, privileges and child processes
 
 #[cfg(target_arch = "x86_64")]
@@ -25,6 +27,7 @@ pub mod capability;
 mod compat;
 pub mod disk;
 mod error;
+pub mod file;
 pub mod handover;
 pub mod heap;
 pub mod inject;
@@ -36,6 +39,7 @@ pub mod nft;
 pub mod packet;
 pub mod process;
 mod sockopt;
+pub mod subprocess;
 pub mod sysctl;
 pub mod tcp;
 pub mod timer;
