@@ -34,7 +34,6 @@ mod rotation;
 mod secret;
 mod service;
 mod style;
-mod subprocess;
 mod table;
 mod token;
 mod trace;

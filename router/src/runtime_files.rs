@@ -1,11 +1,12 @@
 //! Small files next to the control socket that pass state to the next process. They are on tmpfs, so they survive a
 //! restart but not a reboot, and never wait for a disk.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+pub(crate) use meshwork_sys::file::remove;
+use meshwork_sys::file::{Durability, PRIVATE, Replacement};
 use meshwork_wire::frame;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,17 +28,9 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path, max_bytes: usize) -> Option
 
 /// Replaces a file atomically.
 pub(crate) fn replace<T: Serialize>(path: &Path, content: &T) -> io::Result<()> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    let new = Path::new(&new);
-    remove(new)?;
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?.write_all(&frame::encode(content))?;
-    fs::rename(new, path)
-}
-
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    // `--purge` removes leftovers by this name, including those of earlier releases.
+    let temporary = beside(path, "new");
+    let replacement = Replacement::create(&temporary, PRIVATE)?;
+    replacement.file().write_all(&frame::encode(content))?;
+    replacement.commit(path, Durability::Volatile)
 }

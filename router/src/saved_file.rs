@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use meshwork_sys::file::{self, Durability};
 use meshwork_wire::frame;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::{durable_file, runtime_files};
+use crate::runtime_files;
 
 /// Changes within this time share one write. A failed write is repeated as often.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +42,7 @@ impl SavedFile {
         }
         let (path, content, is_outdated) = (self.path.clone(), frame::encode(content), Arc::clone(&self.is_outdated));
         let write = move || {
-            if let Err(error) = durable_file::replace(&path, &content) {
+            if let Err(error) = file::replace(&path, &content, file::PRIVATE, Durability::Durable) {
                 tracing::debug!(%error, path = %path.display(), "failed to save a file; retrying");
                 is_outdated.store(true, Ordering::Relaxed);
             }

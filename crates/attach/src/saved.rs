@@ -3,12 +3,13 @@
 //! Each attachment is one JSON file. Writers hold a lock on the directory, so a detached container is not attached again.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use meshwork_api::model::{Lease, PodIdentity};
+use meshwork_sys::file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 /// The default state directory of `mesh-docker`.
@@ -179,12 +180,7 @@ impl Locked<'_> {
 /// # Errors
 /// The file cannot be written.
 pub fn write_atomically(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    file::replace(path, &serde_json::to_vec(value)?, file::PUBLIC, Durability::Durable)
 }
 
 fn read(path: &Path) -> io::Result<SavedAttachment> {

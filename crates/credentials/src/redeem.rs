@@ -3,10 +3,12 @@
 //! The claim and the token go to its standard input, and the grant comes from its standard output. Neither appears in a process
 //! list.
 
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::io;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
 
+use meshwork_sys::subprocess::{self, Limits};
 use zeroize::Zeroizing;
 
 use crate::grant::{Grant, Tenure};
@@ -17,6 +19,9 @@ use crate::token::Token;
 pub const SUBCOMMAND: &str = "redeem-token";
 
 const DAEMON: &str = "meshd";
+
+/// Far more than an exchange needs, so that `meshd` reports its own timeout, which is more specific.
+const LIMITS: Limits = Limits::new(Duration::from_secs(120), 16 << 20);
 
 /// Why a token was not redeemed.
 #[derive(Debug, thiserror::Error)]
@@ -53,20 +58,14 @@ pub fn redeem(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Resu
 pub fn redeem_any(token: &Token, claim: Claim, variables: &[(&str, String)]) -> Result<Tenure<Grant>, RedeemError> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let path = beside.unwrap_or_else(|| PathBuf::from(DAEMON));
-    let output = run(&path, variables, &Zeroizing::new([&claim, token.to_text().as_bytes()].concat()));
-    let output = output.map_err(|source| RedeemError::Daemon { path, source })?;
+    let input = Zeroizing::new([&claim, token.to_text().as_bytes()].concat());
+    let output = subprocess::run(Command::new(&path).arg(SUBCOMMAND).envs(variables.iter().cloned()), &input, LIMITS);
+    let output = output.map_err(|source| match source.kind() {
+        io::ErrorKind::TimedOut => RedeemError::Failed(format!("{DAEMON} {source}; try again")),
+        _ => RedeemError::Daemon { path, source },
+    })?;
     if !output.status.success() {
         return Err(RedeemError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
     Grant::parse_any(&Zeroizing::new(output.stdout)).map_err(|reason| RedeemError::Failed(reason.to_owned()))
-}
-
-fn run(daemon: &Path, variables: &[(&str, String)], input: &[u8]) -> io::Result<std::process::Output> {
-    let mut command = Command::new(daemon);
-    command.envs(variables.iter().cloned());
-    let mut child =
-        command.arg(SUBCOMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    // If the program exits without reading, its own message is the useful one.
-    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input));
-    child.wait_with_output()
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use meshwork_api::vpc::{REPORT_INTERVAL, VpcRoutes};
+use meshwork_sys::file::{self, Durability};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -110,10 +111,8 @@ impl Reporter {
     }
 
     fn write(&self, socket: &Path) -> io::Result<()> {
-        let path = VpcRoutes::path(socket);
-        let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_vec(&*self.0.borrow())?)?;
-        fs::rename(new, path)
+        let report = serde_json::to_vec(&*self.0.borrow())?;
+        file::replace(&VpcRoutes::path(socket), &report, file::PUBLIC, Durability::Volatile)
     }
 }
 

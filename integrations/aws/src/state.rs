@@ -1,9 +1,10 @@
 //! The state directory: the ledger, and a lock that admits one process.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use meshwork_sys::file::{self, Durability};
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
@@ -85,14 +86,7 @@ impl State {
             return Ok(());
         }
         let path = self.directory.join(LEDGER_FILE);
-        let new = path.with_extension("new");
-        let write = || {
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec(&current)?)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(&self.directory)?.sync_all()
-        };
+        let write = || file::replace(&path, &serde_json::to_vec(&current)?, file::PUBLIC, Durability::Durable);
         write().map_err(Error::state(&path))?;
         self.saved = current;
         Ok(())
@@ -101,10 +95,7 @@ impl State {
     /// Removes the files, and the directory if it has no others.
     pub(crate) fn remove(self) -> Result<(), Error> {
         for path in [LEDGER_FILE, "lock"].map(|name| self.directory.join(name)) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(Error::state(&path)(error)),
-                _ => {}
-            }
+            file::remove(&path).map_err(Error::state(&path))?;
         }
         let _ = fs::remove_dir(&self.directory);
         Ok(())

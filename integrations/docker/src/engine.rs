@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use meshwork_api::client::{Client, ClientError};
+use meshwork_sys::subprocess::{self, Limits};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -21,6 +22,9 @@ use crate::protocol::nullable;
 
 /// While dockerd starts, it accepts connections and does not answer. Each container that it restores waits this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Longer than the 25 s for which `systemctl` waits for a busy systemd. It prints two words.
+const SYSTEMCTL_LIMITS: Limits = Limits::new(Duration::from_secs(30), 4096);
 
 /// Starting a container includes the driver's own calls.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,7 +153,7 @@ impl Engine {
             return false;
         }
         let units = ["is-active", "docker.socket", "docker.service"];
-        let output = Command::new("systemctl").args(units).stdin(Stdio::null()).output();
+        let output = subprocess::run(Command::new("systemctl").args(units), b"", SYSTEMCTL_LIMITS);
         output.is_ok_and(|output| awaits_activation(&String::from_utf8_lossy(&output.stdout)))
     }
 

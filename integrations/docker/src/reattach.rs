@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,7 @@ use meshwork_attach::saved::{Runtime, SavedAttachment, SavedAttachments};
 use meshwork_attach::{AttachError, AttachRequest, DetachRequest, attach_with_floating, detach, sandbox_of};
 use meshwork_sys::inotify::DirectoryWatch;
 use meshwork_sys::netlink::Netlink;
-use tokio::process::Command;
-use tokio::runtime::Handle;
+use meshwork_sys::subprocess::{self, Limits};
 
 use crate::engine::Engine;
 use crate::error::{Error, FailureLog, Result};
@@ -28,21 +27,21 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PODMAN_INTERVAL: Duration = Duration::from_secs(5);
 const RESTART_WINDOW: Duration = Duration::from_secs(30);
 
-const PODMAN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Room for 200,000 containers.
+const PODMAN_LIMITS: Limits = Limits::new(Duration::from_secs(20), 16 << 20);
 
 pub(crate) struct Reattacher {
     mesh: Client,
     engine: Engine,
     saved: SavedAttachments,
-    runtime: Handle,
     /// When each detached container was first found so.
     detached: BTreeMap<(String, String), Instant>,
     podman_asked: Option<Instant>,
 }
 
 impl Reattacher {
-    pub(crate) fn new(mesh: Client, engine: Engine, saved: SavedAttachments, runtime: Handle) -> Self {
-        Self { mesh, engine, saved, runtime, detached: BTreeMap::new(), podman_asked: None }
+    pub(crate) fn new(mesh: Client, engine: Engine, saved: SavedAttachments) -> Self {
+        Self { mesh, engine, saved, detached: BTreeMap::new(), podman_asked: None }
     }
 
     pub(crate) fn run(mut self) {
@@ -94,7 +93,7 @@ impl Reattacher {
         let mut podman = None;
         if is_podman_due && uses(Runtime::Podman) {
             self.podman_asked = Some(Instant::now());
-            match self.podman_pids() {
+            match podman_pids() {
                 Ok(pids) => podman = Some(pids),
                 Err(error) => failures.push(format!("failed to reattach podman's containers: {error}")),
             }
@@ -174,22 +173,21 @@ impl Reattacher {
         };
         Ok(saved.clone().with_lease(&attachment?.lease))
     }
+}
 
-    /// The PIDs of all containers, by full ID.
-    fn podman_pids(&self) -> Result<BTreeMap<String, u32>> {
-        let failure = |why: String| Error::Runtime { what: "run `podman ps`".to_owned(), why };
-        let mut podman = Command::new("podman");
-        // These variables select a remote host.
-        podman.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION").stdin(Stdio::null()).kill_on_drop(true);
-        podman.args(["ps", "--all", "--no-trunc", "--format", "{{.ID}} {{.Pid}}"]);
-        let output = self.runtime.block_on(async { tokio::time::timeout(PODMAN_TIMEOUT, podman.output()).await });
-        let output = output.map_err(|error| failure(error.to_string()))?.map_err(|error| failure(error.to_string()))?;
-        if !output.status.success() {
-            return Err(failure(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
-        }
-        let printed = String::from_utf8_lossy(&output.stdout);
-        parse_pids(&printed).ok_or_else(|| failure(format!("unexpected output {printed:?}")))
+/// The PIDs of all containers, by full ID.
+fn podman_pids() -> Result<BTreeMap<String, u32>> {
+    let failure = |why: String| Error::Runtime { what: "run `podman ps`".to_owned(), why };
+    let mut podman = Command::new("podman");
+    // These variables select a remote host.
+    podman.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
+    podman.args(["ps", "--all", "--no-trunc", "--format", "{{.ID}} {{.Pid}}"]);
+    let output = subprocess::run(&mut podman, b"", PODMAN_LIMITS).map_err(|error| failure(error.to_string()))?;
+    if !output.status.success() {
+        return Err(failure(subprocess::failure(&output)));
     }
+    let printed = String::from_utf8_lossy(&output.stdout);
+    parse_pids(&printed).ok_or_else(|| failure(format!("unexpected output {printed:?}")))
 }
 
 /// Any invalid line fails the list, because a container that is missing from it would be forgotten.

@@ -10,7 +10,7 @@ use meshwork_api::client::Client;
 use meshwork_attach::saved::{DEFAULT_STATE_DIR, SavedAttachments};
 use meshwork_logging::LogFormat;
 use tokio::net::UnixListener;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::driver::Driver;
@@ -74,7 +74,7 @@ async fn serve(flags: &Flags) -> Result<()> {
     let store = Store::open(&flags.state_dir)?;
     let saved = SavedAttachments::create(&flags.state_dir).map_err(Error::io("create the attachments directory"))?;
     let (mesh, engine) = (Client::new(&flags.socket), Engine::new(&flags.docker_socket));
-    let reattacher = Reattacher::new(mesh.clone(), engine.clone(), saved, Handle::current());
+    let reattacher = Reattacher::new(mesh.clone(), engine.clone(), saved);
     let (wake, woken) = mpsc::sync_channel(1);
     let driver = Arc::new(Driver::new(mesh, engine, store, wake));
     let reconciled = Arc::clone(&driver);

@@ -1,18 +1,16 @@
 //! Atomically replaces host files that other processes may be reading.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use meshwork_sys::file::{self, Durability, Replacement};
+pub(crate) use meshwork_sys::file::{PRIVATE, PUBLIC};
 
 use crate::error::ClusterError;
 
-/// World-readable.
-pub(crate) const PUBLIC: u32 = 0o644;
 /// World-executable.
 pub(crate) const PROGRAM: u32 = 0o755;
-/// Accessible only to root.
-pub(crate) const PRIVATE: u32 = 0o600;
 
 /// Writes a file, creating parent directories. Returns whether its content changed.
 pub(crate) fn put(path: &Path, content: &[u8], mode: u32) -> Result<bool, ClusterError> {
@@ -24,16 +22,22 @@ pub(crate) fn put(path: &Path, content: &[u8], mode: u32) -> Result<bool, Cluste
 
 /// Like [`put`], but writes even if the content is the same.
 pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), ClusterError> {
-    replace_through(&temporary_path(path), path, content, mode)
+    in_directory(path, || file::replace(path, content, mode, Durability::Durable))
 }
 
 /// Like [`replace`], with the temporary file `new`.
 pub(crate) fn replace_through(new: &Path, path: &Path, content: &[u8], mode: u32) -> Result<(), ClusterError> {
-    let fail = |source| ClusterError::File { path: path.to_owned(), source };
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder).map_err(fail)?;
-    }
-    write(new, content, mode).and_then(|()| fs::rename(new, path)).map_err(fail)
+    in_directory(path, || {
+        let replacement = Replacement::create(new, mode)?;
+        replacement.file().write_all(content)?;
+        replacement.commit(path, Durability::Durable)
+    })
+}
+
+/// Creates the parent directories of `path` before writing it.
+fn in_directory(path: &Path, write: impl FnOnce() -> io::Result<()>) -> Result<(), ClusterError> {
+    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| write());
+    written.map_err(|source| ClusterError::File { path: path.to_owned(), source })
 }
 
 /// Removes a file or directory if it exists.
@@ -45,24 +49,6 @@ pub(crate) fn remove(path: &Path) -> Result<(), ClusterError> {
         }
         _ => Ok(()),
     }
-}
-
-/// The temporary path. It is in the same directory because watchers miss moves from elsewhere, and is named so that runtimes do
-/// not load it.
-fn temporary_path(path: &Path) -> PathBuf {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.with_file_name(format!(".{name}.new"))
-}
-
-fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    // A leftover file may have a different mode.
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(content)?;
-    file.sync_all()
 }
 
 #[cfg(test)]

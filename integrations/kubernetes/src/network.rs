@@ -198,7 +198,7 @@ mod tests {
             networks: folder.path().to_owned(),
             standard_plugins: "/none".into(),
         };
-        for name in [LIST, ".10-a.conflist.new", "87-podman.conflist", "00-readme"] {
+        for name in [LIST, ".10-a.conflist.meshwork-new", "87-podman.conflist", "00-readme"] {
             fs::write(folder.path().join(name), "").unwrap();
         }
         assert_eq!(conflicting_config(&runtime), None);

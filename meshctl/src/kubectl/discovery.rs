@@ -6,10 +6,10 @@
 use anyhow::{Context as _, bail};
 use meshwork_migration::{items, text};
 use meshwork_pod_network::SYSTEM_NAMESPACE;
+use meshwork_sys::subprocess::{self, Limits};
 use serde_json::Value;
 
 use super::{Invocation, LIST_TIMEOUT, MAX_LIST_BYTES, NAME};
-use crate::subprocess;
 
 /// Label selector for Meshwork's objects.
 pub(super) const SELECTOR: &str = "app.kubernetes.io/name=meshwork";
@@ -29,7 +29,7 @@ impl Invocation {
             return Ok(namespace);
         }
         let get = ["get", "clusterrolebinding", ACCOUNT, "--ignore-not-found", "-o", "json"];
-        let output = subprocess::run(self.kubectl().args(get), LIST_TIMEOUT, MAX_LIST_BYTES);
+        let output = subprocess::run(self.kubectl().args(get), b"", Limits::new(LIST_TIMEOUT, MAX_LIST_BYTES));
         let output = output.context("cannot run `kubectl get`; check that it works with your kubeconfig")?;
         if !output.status.success() {
             let cause = subprocess::failure(&output);

@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::CommandFactory as _;
+use meshwork_sys::subprocess::{self, Limits};
 use serde_json::{Map, Value};
 
 use self::discovery::DAEMON_SELECTOR;
 use self::terminal::{printable, relay};
 use crate::cli::{self, CheckCommand, Cli, Format, Global};
 use crate::output::{text_to_stdout, to_stdout};
-use crate::subprocess;
 pub(crate) use migrate::MigrateArguments;
 
 /// The binary name by which kubectl finds the plugin.
@@ -207,8 +207,11 @@ impl Invocation {
 
     /// Objects that `kubectl get` finds.
     fn list(&self, what: &[&str]) -> anyhow::Result<Vec<Value>> {
-        let listed =
-            subprocess::run(self.kubectl().arg("get").args(what).args(["-o", "json"]), LIST_TIMEOUT, MAX_LIST_BYTES);
+        let listed = subprocess::run(
+            self.kubectl().arg("get").args(what).args(["-o", "json"]),
+            b"",
+            Limits::new(LIST_TIMEOUT, MAX_LIST_BYTES),
+        );
         let listed = listed.context("cannot run `kubectl get`; check that it works with your kubeconfig")?;
         if !listed.status.success() {
             bail!("kubectl: {}", subprocess::failure(&listed));

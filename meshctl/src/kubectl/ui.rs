@@ -4,10 +4,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use meshwork_sys::subprocess::{self, Limits};
 
 use super::{Invocation, NodePod};
 use crate::cli::Global;
-use crate::subprocess;
 use crate::ui::{self, Cache, MAX_SNAPSHOT_BYTES, UiArguments};
 
 /// Each snapshot is a `kubectl exec`, which the API server proxies and may record in its audit log.
@@ -39,7 +39,8 @@ fn source(
 }
 
 fn output(mut kubectl: Command, timeout: Duration) -> anyhow::Result<String> {
-    let output = subprocess::run(&mut kubectl, timeout, MAX_SNAPSHOT_BYTES).context("cannot run kubectl")?;
+    let output =
+        subprocess::run(&mut kubectl, b"", Limits::new(timeout, MAX_SNAPSHOT_BYTES)).context("cannot run kubectl")?;
     ensure!(output.status.success(), subprocess::failure(&output));
     Ok(String::from_utf8(output.stdout)?)
 }

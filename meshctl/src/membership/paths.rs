@@ -1,11 +1,11 @@
 //! Locations of the files that `meshctl join` installs.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use meshwork_sys::file::{self, Durability};
 
 /// Paths under a root directory, which is `/` except in tests.
 #[derive(Debug)]
@@ -66,26 +66,18 @@ impl InstallPaths {
     }
 }
 
-/// Writes a file atomically. With mode 0600, new parent directories are private too.
+/// Writes a file atomically and durably. With mode 0600, new parent directories are private too.
 pub(super) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
     let private = if mode == 0o600 { 0o700 } else { 0o755 };
-    let new = path.with_extension("new");
-    let write = || {
-        fs::DirBuilder::new().recursive(true).mode(private).create(directory)?;
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(private)
+        .create(directory)
+        .and_then(|()| file::replace(path, text.as_bytes(), mode, Durability::Durable))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-    .with_context(|| format!("cannot remove {}", path.display()))
+    file::remove(path).with_context(|| format!("cannot remove {}", path.display()))
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::process::Command;
 
+use meshwork_sys::subprocess::{self, Limits};
+
 use super::RUNTIME_TIMEOUT;
 
 /// Size limit of the output. One container takes tens of kilobytes.
@@ -10,7 +12,7 @@ const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// Returns the command's standard output, or kills it after the timeout.
 pub(super) fn output(command: &mut Command) -> io::Result<Vec<u8>> {
-    Ok(crate::subprocess::run(command, RUNTIME_TIMEOUT, MAX_OUTPUT_BYTES)?.stdout)
+    Ok(subprocess::run(command, b"", Limits::new(RUNTIME_TIMEOUT, MAX_OUTPUT_BYTES))?.stdout)
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
+use meshwork_sys::subprocess::{self, Limits};
 
 use super::redact;
 use crate::progress::Progress;
-use crate::subprocess;
 
 /// Size limit of one file, equal to that of an API response.
 pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
@@ -71,7 +71,7 @@ impl Source {
 
 /// Reads one byte more than a file may have, so that truncation is noticed.
 pub(super) fn run(command: &mut Command, timeout: Duration) -> anyhow::Result<Output> {
-    subprocess::run(command, timeout, MAX_FILE_BYTES + 1).map_err(|error| {
+    subprocess::run(command, b"", Limits::new(timeout, MAX_FILE_BYTES + 1).truncating()).map_err(|error| {
         let program = command.get_program().display();
         match error.kind() {
             ErrorKind::NotFound => anyhow!("{program} is not installed, or not in PATH"),

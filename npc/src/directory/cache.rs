@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
+use meshwork_sys::file::{Durability, PRIVATE, replace};
 
 #[derive(Debug)]
 pub(super) struct Cache(pub(super) PathBuf);
@@ -22,10 +23,10 @@ impl Cache {
     }
 
     pub(super) fn store(&self, file: &Path, bytes: &[u8]) {
-        let (new, copy) = (self.0.join("new"), self.copy_of(file));
+        let copy = self.copy_of(file);
         // Pods may have secrets in their environment.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        if let Err(error) = created.and_then(|()| fs::write(&new, bytes)).and_then(|()| fs::rename(&new, &copy)) {
+        if let Err(error) = created.and_then(|()| replace(&copy, bytes, PRIVATE, Durability::Volatile)) {
             tracing::warn!(%error, file = %file.display(), "cannot keep a copy of this manifest for restarts");
             // An older copy could bring back access that has since been removed.
             let _ = fs::remove_file(copy);

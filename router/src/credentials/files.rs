@@ -4,9 +4,8 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use meshwork_sys::file::{self, Durability};
 use zeroize::Zeroizing;
-
-use crate::durable_file;
 
 /// Returns `None` if the file does not exist. Reads one byte beyond `limit`, so that the parser detects an oversized file.
 pub(super) fn read(path: &Path, limit: usize) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
@@ -20,7 +19,10 @@ pub(super) fn read(path: &Path, limit: usize) -> io::Result<Option<Zeroizing<Vec
 
 /// Replaces a file atomically and durably, with mode 0600. The event loop's thread does not wait for the disk.
 pub(super) async fn replace(path: PathBuf, content: Zeroizing<Vec<u8>>) -> io::Result<()> {
-    let write = move || durable_file::replace(&path, &content).map_err(|error| with_path("write", &path, &error));
+    let write = move || {
+        file::replace(&path, &content, file::PRIVATE, Durability::Durable)
+            .map_err(|error| with_path("write", &path, &error))
+    };
     tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
 }
 

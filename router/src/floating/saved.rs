@@ -9,6 +9,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use meshwork_sys::file::{self, Durability};
 use meshwork_wire::frame;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -16,7 +17,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::local::Local;
 use super::table::Table;
 use crate::config::Config;
-use crate::durable_file;
 use crate::runtime_files;
 
 const FILE_NAME: &str = "floating";
@@ -101,7 +101,9 @@ impl Files {
     pub(super) fn flush(&mut self, state: &State) {
         if self.writing.as_ref().is_none_or(JoinHandle::is_finished) && std::mem::take(&mut self.is_durable_outdated) {
             let (path, state) = (self.durable.clone(), state.clone());
-            let replace = |path: &Path, state: &State| durable_file::replace(path, &frame::encode(state));
+            let replace = |path: &Path, state: &State| {
+                file::replace(path, &frame::encode(state), file::PRIVATE, Durability::Durable)
+            };
             self.writing = Some(spawn_blocking(move || write(&path, &state, replace)));
         }
     }

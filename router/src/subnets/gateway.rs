@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use meshwork_sys::file::{self, Durability};
 use meshwork_sys::netlink::{LOCAL_TABLE, MAIN_TABLE, Netlink};
 use meshwork_wire::frame;
 
 use super::reach::{HostRoute, HostRouting, KnownRoutes, LinkState, Reach};
 use crate::datapath::kernel::{ROUTE_PROTOCOL, is_ours};
 use crate::datapath::prefixes::intersects;
-use crate::{durable_file, runtime_files};
+use crate::runtime_files;
 
 /// Enough for the most routes that are remembered.
 const MAX_FILE_BYTES: usize = 1 << 20;
@@ -43,7 +44,7 @@ impl Gateway {
         let host = if self.known.is_empty() { HostRouting::default() } else { self.read(netlink)? };
         self.known.iter_mut().for_each(|(prefix, known)| host.learn(*prefix, known));
         if self.known != self.saved {
-            match durable_file::replace(&self.file, &frame::encode(&self.known)) {
+            match file::replace(&self.file, &frame::encode(&self.known), file::PRIVATE, Durability::Durable) {
                 Ok(()) => self.saved.clone_from(&self.known),
                 Err(error) => tracing::warn!(%error, "failed to save the routes to the advertised networks; retrying"),
             }

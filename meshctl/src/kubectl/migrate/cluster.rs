@@ -1,19 +1,17 @@
 //! Meshwork's installation in a cluster, and the kubectl calls that a migration makes.
 
-use std::io::Write as _;
-use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
 use meshwork_migration::{LookupError, ObjectName, OldNetwork, detect};
+use meshwork_sys::subprocess::{self, Limits};
 use serde_json::Value;
 
 use super::super::{CHECK_INTERVAL, Invocation, LIST_TIMEOUT};
 use super::{items, text};
 use crate::progress::Progress;
-use crate::subprocess;
 
 /// Enough for the output of draining a node or of cleaning it.
 const MAX_OUTPUT_BYTES: usize = 16 << 20;
@@ -67,8 +65,12 @@ impl Cluster<'_> {
 
     /// Runs kubectl and returns its output.
     pub(super) fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let limit = self.timeout + LIST_TIMEOUT;
-        let output = subprocess::run(self.invocation.kubectl().args(arguments), limit, MAX_OUTPUT_BYTES);
+        self.execute(arguments, "")
+    }
+
+    fn execute(&self, arguments: &[&str], input: &str) -> anyhow::Result<String> {
+        let limits = Limits::new(self.timeout + LIST_TIMEOUT, MAX_OUTPUT_BYTES);
+        let output = subprocess::run(self.invocation.kubectl().args(arguments), input.as_bytes(), limits);
         let output = output.with_context(|| format!("cannot run `kubectl {}`", arguments[0]))?;
         if !output.status.success() {
             bail!("kubectl {}: {}", arguments[0], subprocess::failure(&output));
@@ -78,17 +80,7 @@ impl Cluster<'_> {
 
     /// Runs `kubectl create` with an object as its input.
     pub(super) fn create(&self, object: &Value, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut kubectl = self.invocation.kubectl();
-        kubectl.args(["create", "--request-timeout=60s", "-f", "-"]).args(arguments);
-        let child = kubectl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = child.context("cannot run `kubectl create`")?;
-        // If kubectl exits early, its message says more than the broken pipe.
-        let _ = child.stdin.take().expect("the stream is piped").write_all(object.to_string().as_bytes());
-        let output = child.wait_with_output()?;
-        if !output.status.success() {
-            bail!("kubectl create: {}", subprocess::failure(&output));
-        }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        self.execute(&[&["create", "--request-timeout=60s", "-f", "-"], arguments].concat(), &object.to_string())
     }
 
     pub(super) fn patch_node(&self, name: &str, patch: &Value) -> anyhow::Result<()> {

@@ -1,15 +1,17 @@
 //! Adds and removes our entry in `resolv.conf(5)`. A file that is unreadable or lists no other server is not modified,
 //! because the host could lose its current or pending servers.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::os::unix::fs::{OpenOptionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::time::Duration;
 
 use meshwork_dns::ResolvConf;
+use meshwork_sys::file::{Durability, Replacement};
+use meshwork_sys::subprocess::{self, Limits};
 
 use crate::config::HOST_DNS_LISTEN;
 
@@ -27,6 +29,9 @@ const KUBELET: &str = "/var/lib/kubelet";
 
 /// Exists if SELinux is enabled.
 const SELINUX: &str = "/sys/fs/selinux/enforce";
+
+/// `chcon` sets one attribute and prints nothing.
+const CHCON_LIMITS: Limits = Limits::new(Duration::from_secs(5), 4096);
 
 /// Size limit of the file.
 const MAX_FILE_BYTES: u64 = 64 << 10;
@@ -159,38 +164,30 @@ fn replace(file: &Path, before: &str, text: &str) -> io::Result<bool> {
     // Preserve a symlink by replacing its target.
     let file = &fs::canonicalize(file)?;
     let (kind, new) = (fs::metadata(file)?, file.with_extension("conf.meshwork"));
-    let _ = fs::remove_file(&new);
-    let mut written = OpenOptions::new().write(true).create_new(true).mode(kind.permissions().mode()).open(&new)?;
-    let outcome = written
-        .write_all(text.as_bytes())
-        .and_then(|()| written.set_permissions(kind.permissions()))
-        .and_then(|()| chown(&new, Some(kind.uid()), Some(kind.gid())))
-        .and_then(|()| written.sync_all())
-        .and_then(|()| {
-            copy_label(file, &new);
-            let is_same = read(file)? == before;
-            if is_same { fs::rename(&new, file).map(|()| true) } else { Ok(false) }
-        });
-    if !matches!(outcome, Ok(true)) {
-        // The rename fails if the file is a bind mount, for example.
-        let _ = fs::remove_file(&new);
+    let replacement = Replacement::create(&new, kind.mode())?;
+    replacement.file().write_all(text.as_bytes())?;
+    replacement.file().set_permissions(kind.permissions())?;
+    chown(&new, Some(kind.uid()), Some(kind.gid()))?;
+    copy_label(file, &new);
+    // Waiting for the disk before the comparison leaves other writers almost no time between it and the rename.
+    replacement.file().sync_all()?;
+    if read(file)? != before {
+        return Ok(false);
     }
-    outcome
+    replacement.commit(file, Durability::Durable).map(|()| true)
 }
 
 /// Copies the SELinux label, without which confined programs could not read the file.
 fn copy_label(from: &Path, to: &Path) {
     if Path::new(SELINUX).exists() {
-        let mut command = Command::new("timeout");
-        command.args(["5", "chcon", "--reference"]).args([from, to]).stdout(Stdio::null()).stderr(Stdio::null());
         // Best effort: most programs can read the file regardless.
-        let _ = command.status();
+        let _ = subprocess::run(Command::new("chcon").arg("--reference").args([from, to]), b"", CHCON_LIMITS);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use super::*;
 

@@ -2,11 +2,16 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use ipnet::IpNet;
+use meshwork_sys::subprocess::{self, Limits};
 
 /// Holds one file per configured link, across restarts of systemd-resolved.
 const LINK_STATE_DIR: &str = "/run/systemd/resolve/netif";
+
+/// Longer than the 25 s after which D-Bus gives up with a more specific error.
+const LIMITS: Limits = Limits::new(Duration::from_secs(30), 64 << 10);
 
 /// Whether systemd-resolved still has settings for a link.
 pub(super) fn is_configured(index: u32) -> bool {
@@ -45,12 +50,9 @@ pub(super) fn reverse_zones(range: IpNet) -> impl Iterator<Item = String> {
 
 fn resolvectl(words: &[&str]) -> Result<(), String> {
     let failed = |why: String| format!("`resolvectl {}` failed: {why}", words.join(" "));
-    let output = Command::new("resolvectl").args(words).output().map_err(|error| failed(error.to_string()))?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
-    }
+    let output = subprocess::run(Command::new("resolvectl").args(words), b"", LIMITS);
+    let output = output.map_err(|error| failed(error.to_string()))?;
+    if output.status.success() { Ok(()) } else { Err(failed(subprocess::failure(&output))) }
 }
 
 #[cfg(test)]

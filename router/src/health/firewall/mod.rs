@@ -9,17 +9,18 @@ mod table;
 mod traced;
 mod transit;
 
-use std::fs;
-use std::io::{self, Read};
-use std::process::Stdio;
+use std::time::Duration;
+use std::{fs, io};
+
+use meshwork_sys::subprocess::{self, Limits};
 
 use self::table::{Backend, Family, Table, Truth};
 pub(crate) use self::traced::Culprit;
 pub(crate) use self::transit::{Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 
-/// The largest listing of one table that is read.
-const MAX_LISTING_BYTES: u64 = 4 << 20;
+/// The limits for listing one table. nft first reads the sets of all tables, which is slow on a large ruleset.
+const LISTING_LIMITS: Limits = Limits::new(Duration::from_secs(60), 4 << 20);
 
 /// The filtering tables of other software.
 #[derive(Debug, Default)]
@@ -116,24 +117,11 @@ impl Firewall {
 
 fn run(command: &[&str]) -> io::Result<String> {
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut child = meshwork_sys::nft::tool(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()?;
-    let mut listing = Vec::new();
-    // Closing the pipe ends a program that has more to write.
-    let read = child.stdout.take().map(|pipe| pipe.take(MAX_LISTING_BYTES + 1).read_to_end(&mut listing));
-    let status = child.wait()?;
-    read.transpose()?;
-    if listing.len() as u64 > MAX_LISTING_BYTES {
-        return Err(io::Error::other(format!("the output exceeds {} MiB", MAX_LISTING_BYTES >> 20)));
+    let output = subprocess::run(meshwork_sys::nft::tool(program).args(arguments), b"", LISTING_LIMITS)?;
+    if !output.status.success() {
+        return Err(io::Error::other(output.status.to_string()));
     }
-    if !status.success() {
-        return Err(io::Error::other(status.to_string()));
-    }
-    Ok(String::from_utf8_lossy(&listing).into_owned())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// For fuzzing and tests: explains the loss of a TCP SYN from a pod to the tunnel, given a table listing in either format.
