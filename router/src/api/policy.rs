@@ -2,22 +2,19 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use axum::body::Body as ResponseBody;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use meshwork_api::policy::{InstalledRules, PodsWait, SharedLabels};
 use meshwork_api::sidecar::Sidecar;
 use meshwork_state::Switch;
-use tokio::net::UnixStream;
 
 use super::Services;
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::policy::NoRules;
+use crate::policy::client::forward;
 use crate::store::Update;
 
 impl From<NoRules> for ApiError {
@@ -51,16 +48,8 @@ pub(super) async fn labels(State(services): State<Services>) -> Reply<SharedLabe
 
 /// Proxies a request to the policy controller.
 pub(super) async fn proxy(State(services): State<Services>, request: Request) -> Result<Response, ApiError> {
-    let silent = |why: String| {
+    forward(&services.policy_controller, request).await.map_err(|error| {
         let hint = "start mesh-npc on this node, or use `meshctl policy explain --policies DIRECTORY` offline";
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_policy_controller", why, hint)
-    };
-    let stream = UnixStream::connect(&services.policy_controller).await;
-    let stream = stream.map_err(|error| silent(format!("cannot connect to the policy controller: {error}")))?;
-    let connection = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connection.map_err(|error| silent(error.to_string()))?;
-    // The task ends with the response, or when the client disconnects.
-    tokio::spawn(connection);
-    let answer = sender.send_request(request).await.map_err(|error| silent(error.to_string()))?;
-    Ok(answer.map(ResponseBody::new))
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no_policy_controller", error.to_string(), hint)
+    })
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
-use meshwork_api::client::{Client, ClientError};
 use meshwork_api::flows::controller::{ControllerQuery, ControllerReport, Target};
 use meshwork_api::flows::{FlowPage, FlowQuery, Losses, NodeMap, clip};
 use meshwork_sys::netlink::{AccountedConnection, EndedConnections, visit_connections};
@@ -20,6 +19,7 @@ use super::{FlowError, decisions, map};
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::events::Watcher;
 use crate::observe::events::history::Since;
+use crate::policy::client::{ControllerClient, ControllerError, wait_for};
 
 /// Conntrack keeps a reset TCP connection for this long, and most others for longer.
 const MAX_DUMP_PAUSE: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ pub(super) struct Session {
     accounting: Accounting,
     ended: EndedConnections,
     lost_events: u64,
-    controller: Client,
+    controller: ControllerClient,
     /// Sequence number of the last drop from the controller.
     last_drop: u64,
     drop_losses: DropLosses,
@@ -91,7 +91,7 @@ impl Session {
             accounting: Accounting::new(socket),
             ended,
             lost_events: 0,
-            controller: Client::new(socket).with_timeout(CONTROLLER_TIMEOUT),
+            controller: ControllerClient::new(socket, CONTROLLER_TIMEOUT),
             last_drop: 0,
             drop_losses: DropLosses::default(),
             warnings: Vec::new(),
@@ -180,7 +180,7 @@ impl Session {
 
     fn poll_controller(&mut self, now: Now) {
         let targets = self.table.undecided();
-        let send = |query: &ControllerQuery| self.controller.post::<_, ControllerReport>("/v1/policy/flows", query);
+        let send = |query: &ControllerQuery| wait_for(self.controller.clone().post("/v1/policy/flows", query.clone()));
         match decisions::request(self.last_drop, &targets, Instant::now() + DECISION_BUDGET, send) {
             Ok(ControllerReport { dropped_packets, drops, decisions }) => {
                 if decisions.len() < targets.len() {
@@ -196,8 +196,8 @@ impl Session {
                 }
             }
             // The node runs without policies.
-            Err(ClientError::Unreachable { why, .. }) if why.kind() == std::io::ErrorKind::NotFound => {}
-            Err(ClientError::Unreachable { why, .. }) => {
+            Err(ControllerError::Connect(why)) if why.kind() == std::io::ErrorKind::NotFound => {}
+            Err(ControllerError::Connect(why) | ControllerError::Unresponsive(why)) => {
                 self.warn(&format!("drops and policies are missing: cannot reach mesh-npc: {why}; check that it runs"));
             }
             Err(_) => self.warn("drops and policies are missing: mesh-npc does not report them; upgrade it"),

@@ -3,21 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
-use axum::http::{Request, StatusCode};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use axum::http::{Method, StatusCode};
 use meshwork_api::policy::PolicyWait;
 use meshwork_api::quota::Overflow;
 use meshwork_sys::netlink::firewall_counters;
-use tokio::net::UnixStream;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::node::NodeHandle;
 use crate::observe::health::Measurement;
 use crate::policy::PolicyGate;
+use crate::policy::client::{ControllerClient, ControllerError};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -34,7 +31,7 @@ enum Fault {
     #[error(
         "mesh-npc is not running ({0}), so policy changes are not enforced, and new connections are blocked if its rules were flushed; start it, or run `mesh-npc --purge` to stop using network policy"
     )]
-    NotRunning(#[from] std::io::Error),
+    NotRunning(std::io::Error),
     #[error("mesh-npc does not respond, so policy changes may not be enforced; restart it")]
     Unresponsive,
     #[error("mesh-npc cannot enforce all policies ({0}); see `meshctl policy list` and its log")]
@@ -75,7 +72,7 @@ async fn check(policy: &PolicyGate, socket: &Path) -> Option<Fault> {
     if !policy.is_registered() && policy.wait() != PolicyWait::Closed {
         return None;
     }
-    let fault = timeout(INTERVAL, readiness(socket)).await.unwrap_or(Err(Fault::Unresponsive)).err()?;
+    let fault = readiness(socket).await.err()?;
     // The Helm chart disables policy with `--policy-wait none` and a purge that leaves the registration in place.
     let is_purged = || firewall_counters(POLICY_TABLE).is_err_and(|error| error.is_not_found());
     let is_disabled = policy.wait() == PolicyWait::None && spawn_blocking(is_purged).await.unwrap_or_default();
@@ -84,27 +81,21 @@ async fn check(policy: &PolicyGate, socket: &Path) -> Option<Fault> {
 
 /// Earlier releases lack the route on this socket. Their 404 shows that they are running.
 async fn readiness(socket: &Path) -> Result<(), Fault> {
-    match get(socket, "/readyz").await? {
-        (StatusCode::SERVICE_UNAVAILABLE, body) => {
+    match client(socket).exchange(Method::GET, "/readyz", Vec::new()).await {
+        Ok((StatusCode::SERVICE_UNAVAILABLE, body)) => {
             Err(Fault::NotReady(String::from_utf8_lossy(&body).lines().next().unwrap_or_default().to_owned()))
         }
-        _ => Ok(()),
+        Ok(_) => Ok(()),
+        Err(ControllerError::Connect(error)) => Err(Fault::NotRunning(error)),
+        Err(_) => Err(Fault::Unresponsive),
     }
 }
 
 /// `None` if the controller is down or of an earlier release.
 async fn overflows(socket: &Path) -> Option<Vec<Overflow>> {
-    let (_, body) = timeout(INTERVAL, get(socket, "/v1/policy/overflows")).await.ok()?.ok()?;
-    serde_json::from_slice(&body).ok()
+    client(socket).get("/v1/policy/overflows").await.ok()
 }
 
-async fn get(socket: &Path, path: &str) -> Result<(StatusCode, Bytes), Fault> {
-    let stream = TokioIo::new(UnixStream::connect(socket).await?);
-    let (mut sender, connection) = http1::handshake(stream).await.map_err(|_| Fault::Unresponsive)?;
-    let exchange = async move {
-        let response = sender.send_request(Request::get(path).body(Body::empty()).ok()?).await.ok()?;
-        let status = response.status();
-        Some((status, to_bytes(Body::new(response.into_body()), MAX_RESPONSE_BYTES).await.unwrap_or_default()))
-    };
-    tokio::join!(exchange, connection).0.ok_or(Fault::Unresponsive)
+fn client(socket: &Path) -> ControllerClient {
+    ControllerClient::new(socket, INTERVAL).limit_response(MAX_RESPONSE_BYTES)
 }

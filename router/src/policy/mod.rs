@@ -4,6 +4,7 @@
 //! A controller registers by reporting the links that have rules. The registration survives restarts, so new pods stay
 //! blocked while the controller is down.
 
+pub(crate) mod client;
 pub(crate) mod labels;
 pub(crate) mod mesh_pods;
 

@@ -10,15 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meshwork_api::client::Client;
 use meshwork_api::policy::{MulticastExemption, MulticastQueries, MulticastQuery, MulticastVerdicts, PolicyWait};
 use meshwork_tunnel::{PolicyExemption, PolicyQuery, Verdicts};
 use tokio::sync::{Notify, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::node::NodeHandle;
 use crate::policy::PolicyGate;
+use crate::policy::client::ControllerClient;
 
 /// How often to poll for policy changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -152,16 +151,10 @@ async fn fetch(controller: &Path, links: &BTreeMap<u32, String>, queries: BTreeS
         port: query.flow.service.map(|(_, port)| port),
     });
     let request = MulticastQueries { links: links.values().cloned().collect(), questions: questions.collect() };
-    let client = Client::new(controller).with_timeout(REQUEST_TIMEOUT);
-    let answered =
-        spawn_blocking(move || client.post::<_, MulticastVerdicts>("/v1/policy/groups", &request)).await.ok()?;
-    let MulticastVerdicts { revision, links: reported, allowed } = match answered {
-        Ok(response) => response,
-        Err(error) => {
-            tracing::debug!(%error, "failed to fetch multicast verdicts from mesh-npc");
-            return None;
-        }
-    };
+    let response = ControllerClient::new(controller, REQUEST_TIMEOUT).post("/v1/policy/groups", request).await;
+    let MulticastVerdicts { revision, links: reported, allowed } = response
+        .inspect_err(|error| tracing::debug!(%error, "failed to fetch multicast verdicts from mesh-npc"))
+        .ok()?;
     let index = |name: &str| links.iter().find(|(_, known)| *known == name).map(|(index, _)| *index);
     let reported = reported.into_iter().filter_map(|reported| {
         let MulticastExemption { link, sends, hears } = reported;

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use meshwork_api::client::Client;
 use meshwork_api::trace::PacketVerdicts;
 use meshwork_sys::inject::Injector;
 use meshwork_sys::netlink::{Checkpoint, Family, Link, Netlink, PacketTracer};
@@ -20,6 +19,7 @@ use crate::datapath::kernel::POLICY_TABLE;
 use crate::health::firewall::{Culprit, Hook, Interface, Transit};
 use crate::health::packet::{Packet, Phase, Protocol};
 use crate::loss::Echo;
+use crate::policy::client::{ControllerClient, wait_for};
 use crate::service_proxy::kube_proxy::IPVS_LINK;
 
 const TABLE_NAME: &str = "meshwork-trace";
@@ -111,7 +111,7 @@ impl Session {
     fn policy(&self, request: &Journey) -> Option<PacketVerdicts> {
         let (from, to, protocol) = (request.first.source.ip(), request.last.destination, self.flow.protocol_number());
         let path = format!("/v1/policy/packet?from={from}&to={}&protocol={protocol}&port={}", to.ip(), to.port());
-        Client::new(&self.surroundings.policy_controller).with_timeout(POLICY_TIMEOUT).get(&path).ok()
+        wait_for(ControllerClient::new(&self.surroundings.policy_controller, POLICY_TIMEOUT).get(path)).ok()
     }
 
     fn leg(

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use meshwork_api::client::{Client as ApiClient, ClientError};
 use meshwork_api::connectivity::{ECHO_PORT, TEST_NAMESPACE, TestPolicies, TestServer};
 use meshwork_api::model::{Lease, LeaseName, LeaseRequest, PodIdentity};
 use meshwork_api::policy::PolicyWait;
@@ -18,6 +17,7 @@ use crate::api::errors::Body;
 use crate::api::{Services, pods};
 use crate::connectivity::{Client, Link, Participant, SERVICE_PORT, ServerThread};
 use crate::datapath::kernel::probe::has_ipv6;
+use crate::policy::client::{ControllerClient, ControllerError};
 
 const INTERFACE: &str = "eth0";
 
@@ -122,14 +122,13 @@ async fn test_policies(services: &Services, links: [&String; 2]) -> Result<Optio
         return Ok(None);
     }
     for _ in 0..RULES_POLLS {
-        let controller = ApiClient::new(&services.policy_controller).with_timeout(CONTROLLER_TIMEOUT);
-        let response = spawn_blocking(move || controller.get::<TestPolicies>("/v1/policy/connectivity")).await;
-        match response.map_err(|_| StepError::Gone)? {
+        let controller = ControllerClient::new(&services.policy_controller, CONTROLLER_TIMEOUT);
+        match controller.get::<TestPolicies>("/v1/policy/connectivity").await {
             Ok(policies) if links.iter().all(|link| policies.links.contains(link)) => return Ok(Some(policies)),
+            Err(ControllerError::Unsupported(_)) => return Err(StepError::OutdatedController),
             // The Helm chart disables policy this way and leaves the registration in place.
-            Err(ClientError::Unreachable { .. }) if services.policy.wait() == PolicyWait::None => return Ok(None),
-            Ok(_) | Err(ClientError::Unreachable { .. }) => sleep(RULES_POLL_INTERVAL).await,
-            Err(_) => return Err(StepError::OutdatedController),
+            Err(_) if services.policy.wait() == PolicyWait::None => return Ok(None),
+            Ok(_) | Err(_) => sleep(RULES_POLL_INTERVAL).await,
         }
     }
     Err(StepError::NoRules)
