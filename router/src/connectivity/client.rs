@@ -14,9 +14,9 @@ use meshwork_api::model::Resolver;
 use super::capture::Capture;
 use super::echo::EchoFlow;
 use super::link::Link;
-use super::packet::Body;
 use super::round::{Exchange, Request, Round, udp_overhead};
 use super::{Participant, SERVICE_PORT};
+use crate::health::packet::Body;
 use crate::loss;
 use crate::paths::Permitted;
 

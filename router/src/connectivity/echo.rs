@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::link::Link;
-use super::packet::{Body, Packet, inverted};
+use super::server::inverted;
+use crate::health::packet::{Body, IpPacket};
 use crate::loss::Echo;
 
 /// One flow of UDP echoes to a server endpoint, or of ICMP echoes to a node.
@@ -22,11 +23,11 @@ impl Echo for EchoFlow<'_> {
 
     fn send(&mut self, number: u16) -> io::Result<()> {
         let body = (self.body)(number.to_be_bytes().into());
-        self.link.send(&Packet { source: self.source, destination: self.destination, body })
+        self.link.send(&IpPacket { source: self.source, destination: self.destination, body })
     }
 
     fn receive(&mut self, timeout: Duration) -> io::Result<Option<u16>> {
-        let is_reply = |packet: &Packet| (packet.source, packet.destination) == (self.destination, self.source);
+        let is_reply = |packet: &IpPacket| (packet.source, packet.destination) == (self.destination, self.source);
         let payload = match self.link.receive(timeout)?.filter(is_reply).map(|packet| packet.body) {
             Some(Body::Udp(payload)) => inverted(&payload),
             Some(Body::EchoReply(payload)) => payload,

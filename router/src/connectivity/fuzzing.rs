@@ -2,17 +2,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use etherparse::Ethernet2Header;
 use meshwork_api::connectivity::ECHO_PORT;
-use meshwork_api::link::{LinkMacs, Mac};
 use meshwork_wire::PeerId;
 
 use super::Participant;
-use super::packet::{Body, Packet, frame};
+use super::link::TTL;
 use super::round::{Exchange, Request, Round};
 use super::server::Server;
+use crate::health::packet::{Body, IpPacket};
 
-const MACS: LinkMacs = LinkMacs { host: Mac([2; 6]), pod: Mac([6; 6]) };
 const ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(10, 32, 0, 2)), IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2))];
 
@@ -25,32 +23,28 @@ fn exchanges() -> Vec<Exchange> {
     ADDRESSES.into_iter().flat_map(of_family).collect()
 }
 
-fn ip_packet(packet: &Packet) -> Option<Vec<u8>> {
-    frame(MACS, packet).map(|mut frame| frame.split_off(Ethernet2Header::LEN))
-}
-
 /// Gives an IP packet to a server and to a client with pending requests. Returns the server's reply.
 #[must_use]
 pub fn receive(bytes: &[u8]) -> Option<Vec<u8>> {
-    let (packet, mut exchanges) = (Packet::decode(bytes)?, exchanges());
+    let (packet, mut exchanges) = (IpPacket::decode(bytes)?, exchanges());
     let mut round = Round::new(&mut exchanges);
     round.requests(&mut (40_000..50_000));
     round.receive(&packet);
     let server = Server { participant: Participant { test: 1, node: PeerId([1; 16]) }, addresses: ADDRESSES.into() };
-    ip_packet(&server.respond(&packet)?)
+    server.respond(&packet)?.encode(TTL)
 }
 
 /// Requests of every kind, and replies to them.
 #[must_use]
 pub fn packets() -> Vec<Vec<u8>> {
     let requests = Round::new(&mut exchanges()).requests(&mut (40_000..50_000));
-    let with_reply = |request: Packet| {
+    let with_reply = |request: IpPacket| {
         let reply = request.reply(match request.body.clone() {
-            Body::Syn { sequence } => Body::SynAck { acknowledged: sequence },
+            Body::Syn { sequence, .. } => Body::SynAck { sequence: 0, acknowledged: sequence },
             Body::EchoRequest(payload) => Body::EchoReply(payload),
             other => other,
         });
         [request, reply]
     };
-    requests.into_iter().flat_map(with_reply).filter_map(|packet| ip_packet(&packet)).collect()
+    requests.into_iter().flat_map(with_reply).filter_map(|packet| packet.encode(TTL)).collect()
 }

@@ -10,7 +10,6 @@ mod echo;
 #[doc(hidden)]
 pub mod fuzzing;
 mod link;
-mod packet;
 mod round;
 mod server;
 

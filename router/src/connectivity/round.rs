@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use hickory_server::proto::op::{Message, Query};
 use hickory_server::proto::rr::{Name, RecordType};
 
-use super::packet::{Body, Packet, inverted};
+use super::server::inverted;
+use crate::health::packet::{Body, IpPacket};
 
 /// What a client sends, and what it accepts as the answer.
 #[derive(Debug, Clone)]
@@ -71,18 +72,18 @@ impl Exchange {
         }
     }
 
-    fn packet(&self, port: u16) -> Option<Packet> {
+    fn packet(&self, port: u16) -> Option<IpPacket> {
         let body = match &self.request {
-            Request::Connect => Body::Syn { sequence: u32::from(port) << 16 },
+            Request::Connect => Body::Syn { sequence: u32::from(port) << 16, payload: Vec::new() },
             Request::Echo(payload) | Request::GroupEcho(payload, _) => Body::Udp(payload.clone()),
             Request::Ping(payload) => Body::EchoRequest(payload.clone()),
             Request::Resolve(name, expected) => Body::Udp(query(name, *expected)?),
         };
-        Some(Packet { source: (self.source, port).into(), destination: self.destination, body })
+        Some(IpPacket { source: (self.source, port).into(), destination: self.destination, body })
     }
 
     /// `None` if the packet is no reply to this exchange.
-    fn judge(&self, packet: &Packet) -> Option<Result<(), String>> {
+    fn judge(&self, packet: &IpPacket) -> Option<Result<(), String>> {
         let responder = if let Request::GroupEcho(_, member) = self.request { member } else { self.destination.ip() };
         if packet.source != SocketAddr::new(responder, self.destination.port()) {
             return None;
@@ -139,7 +140,7 @@ impl<'a> Round<'a> {
     }
 
     /// Begins an attempt. Each request has a new port, so that no conntrack entry of an earlier one decides its fate.
-    pub(super) fn requests(&mut self, ports: &mut impl Iterator<Item = u16>) -> Vec<Packet> {
+    pub(super) fn requests(&mut self, ports: &mut impl Iterator<Item = u16>) -> Vec<IpPacket> {
         self.answers_before = self.exchanges.iter().map(|exchange| exchange.answers).collect();
         let due =
             self.exchanges.iter().enumerate().filter(|(_, exchange)| exchange.is_pending() || exchange.needed == 0);
@@ -157,7 +158,7 @@ impl<'a> Round<'a> {
     }
 
     /// Handles a packet. Returns the reset that closes a TCP connection.
-    pub(super) fn receive(&mut self, packet: &Packet) -> Option<Packet> {
+    pub(super) fn receive(&mut self, packet: &IpPacket) -> Option<IpPacket> {
         let port = packet.destination.port();
         let exchange = self.exchanges.get_mut(*self.in_flight.get(&port)?)?;
         match exchange.judge(packet)? {
@@ -165,7 +166,7 @@ impl<'a> Round<'a> {
             Err(rejection) => exchange.rejection = Some(rejection),
         }
         self.in_flight.remove(&port);
-        let Body::SynAck { acknowledged } = packet.body else { return None };
+        let Body::SynAck { acknowledged, .. } = packet.body else { return None };
         Some(packet.reply(Body::Reset { sequence: acknowledged }))
     }
 }
@@ -182,8 +183,9 @@ mod tests {
     fn a_late_reply_counts_once_and_only_from_the_destination() {
         let mut connect = exchange(Request::Connect).needing(2);
         let (mut round, mut ports) = (Round::new([&mut connect]), 40_000..50_000);
-        let [first, second] = [(); 2].map(|()| round.requests(&mut ports)[0].reply(Body::SynAck { acknowledged: 9 }));
-        assert_eq!(round.receive(&Packet { source: ([10, 32, 4, 3], 7).into(), ..first.clone() }), None);
+        let [first, second] =
+            [(); 2].map(|()| round.requests(&mut ports)[0].reply(Body::SynAck { sequence: 0, acknowledged: 9 }));
+        assert_eq!(round.receive(&IpPacket { source: ([10, 32, 4, 3], 7).into(), ..first.clone() }), None);
         assert!(!round.is_attempt_answered());
         assert_eq!(round.receive(&first).map(|reset| reset.body), Some(Body::Reset { sequence: 9 }));
         round.receive(&first);

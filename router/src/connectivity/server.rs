@@ -10,7 +10,7 @@ use meshwork_api::connectivity::{ECHO_PORT, EGRESS_DENIED_PORT, Family, INGRESS_
 
 use super::Participant;
 use super::link::Link;
-use super::packet::{Body, Packet, inverted};
+use crate::health::packet::{Body, IpPacket};
 
 /// Unsolicited membership reports stand in for answers to queries. The first may precede the node's snooping on a new link.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ impl Server {
     fn serve(&self, link: &mut Link) -> io::Result<()> {
         for address in &self.addresses {
             let group = self.participant.group(Family::of(*address));
-            link.send(&Packet {
+            link.send(&IpPacket {
                 source: (*address, 0).into(),
                 destination: (group, 0).into(),
                 body: Body::MembershipReport,
@@ -63,18 +63,23 @@ impl Server {
     }
 
     /// The denied ports answer too, so that only a policy can block them.
-    pub(super) fn respond(&self, packet: &Packet) -> Option<Packet> {
+    pub(super) fn respond(&self, packet: &IpPacket) -> Option<IpPacket> {
         let (to, port) = (packet.destination.ip(), packet.destination.port());
         let own = Family::of(to).find(&self.addresses)?;
         let body = match (&packet.body, port) {
-            (Body::Syn { sequence }, ECHO_PORT | INGRESS_DENIED_PORT | EGRESS_DENIED_PORT) if to == own => {
-                Body::SynAck { acknowledged: sequence.wrapping_add(1) }
+            (Body::Syn { sequence, .. }, ECHO_PORT | INGRESS_DENIED_PORT | EGRESS_DENIED_PORT) if to == own => {
+                Body::SynAck { sequence: 0, acknowledged: sequence.wrapping_add(1) }
             }
             // Two servers must not echo each other forever.
             (Body::Udp(payload), ECHO_PORT) if packet.source.port() != ECHO_PORT => Body::Udp(inverted(payload)),
             _ => return None,
         };
         let is_addressed = to == own || to == self.participant.group(Family::of(to));
-        is_addressed.then(|| Packet { source: SocketAddr::new(own, port), ..packet.reply(body) })
+        is_addressed.then(|| IpPacket { source: SocketAddr::new(own, port), ..packet.reply(body) })
     }
+}
+
+/// The payload of the reply to a UDP echo. It differs from the request, so that a capture can tell the directions apart.
+pub(super) fn inverted(payload: &[u8]) -> Vec<u8> {
+    payload.iter().map(|byte| !byte).collect()
 }

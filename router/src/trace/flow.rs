@@ -3,12 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use etherparse::{Ipv4HeaderSlice, Ipv6HeaderSlice, PacketBuilder};
+use etherparse::{Ipv4HeaderSlice, Ipv6HeaderSlice};
+use hickory_server::proto::op::{Message, MessageType, OpCode, Query};
+use hickory_server::proto::rr::RecordType;
 use meshwork_dns::HEALTH_QUERY;
 use meshwork_sys::netlink::PacketPattern;
 use serde::{Deserialize, Serialize};
 
-use crate::health::packet::Protocol;
+use crate::health::packet::{Body, IpPacket, Protocol};
 
 /// Above Linux's default ephemeral ports, so that a probe does not disturb one of the source's connections.
 pub(super) const CLIENT_PORTS: RangeInclusive<u16> = 61_000..=65_535;
@@ -16,7 +18,7 @@ pub(super) const CLIENT_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 pub(super) const DNS_PORT: u16 = 53;
 const UDP_PAYLOAD: &[u8] = b"meshwork trace\n";
 const SEQUENCE: u32 = 0x6d77_7472;
-const WINDOW: u16 = 1024;
+const QUERY_ID: u16 = 0x6d77;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -80,12 +82,12 @@ impl Flow {
     pub(super) fn encode(&self, ttl: u8, size: u16) -> Option<Vec<u8>> {
         let mut payload = self.payload().to_vec();
         payload.resize(payload.len() + usize::from(size.saturating_sub(self.min_size())), 0);
-        self.encode_with(ttl, 1, &payload)
+        self.request(1, payload).encode(ttl)
     }
 
     /// An ICMP echo request with this sequence number. `None` in a flow of another protocol.
     pub(super) fn encode_echo(&self, ttl: u8, number: u16) -> Option<Vec<u8>> {
-        self.encode_with(ttl, number, &[]).filter(|_| self.protocol == Protocol::Icmp)
+        self.request(number, Vec::new()).encode(ttl).filter(|_| self.protocol == Protocol::Icmp)
     }
 
     /// The sequence number, if these are the headers of an echo reply to the client.
@@ -97,39 +99,18 @@ impl Flow {
 
     /// A PTR query for the server's own address. A cluster's DNS server answers it without its upstream servers.
     pub(super) fn encode_reverse_query(&self, ttl: u8) -> Option<Vec<u8>> {
-        const HEADER: &[u8] = b"mw\0\0\0\x01\0\0\0\0\0\0";
-        const ROOT_PTR_IN: &[u8] = b"\0\0\x0c\0\x01";
-        let (labels, zone): (Vec<String>, _) = match self.server.ip() {
-            IpAddr::V4(address) => (address.octets().iter().rev().map(u8::to_string).collect(), "in-addr"),
-            IpAddr::V6(address) => {
-                (format!("{:032x}", address.to_bits()).chars().rev().map(String::from).collect(), "ip6")
-            }
-        };
-        let mut query = HEADER.to_vec();
-        for label in labels.iter().map(String::as_str).chain([zone, "arpa"]) {
-            query.push(label.len() as u8);
-            query.extend(label.as_bytes());
-        }
-        query.extend(ROOT_PTR_IN);
-        self.encode_with(ttl, 1, &query)
+        let mut query = Message::new(QUERY_ID, MessageType::Query, OpCode::Query);
+        query.add_query(Query::query(self.server.ip().into(), RecordType::PTR));
+        self.request(1, query.to_vec().ok()?).encode(ttl)
     }
 
-    fn encode_with(&self, ttl: u8, echo_number: u16, payload: &[u8]) -> Option<Vec<u8>> {
-        let ip = match (self.client.ip(), self.server.ip()) {
-            (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), ttl),
-            (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), ttl),
-            _ => return None,
+    fn request(&self, echo_number: u16, payload: Vec<u8>) -> IpPacket {
+        let (port, body) = match self.protocol {
+            Protocol::Icmp => (echo_number, Body::EchoRequest(payload)),
+            Protocol::Tcp => (self.server.port(), Body::Syn { sequence: SEQUENCE, payload }),
+            Protocol::Udp => (self.server.port(), Body::Udp(payload)),
         };
-        let (from, to, mut bytes) = (self.client.port(), self.server.port(), Vec::new());
-        let written = match self.protocol {
-            Protocol::Icmp if self.client.is_ipv4() => {
-                ip.icmpv4_echo_request(from, echo_number).write(&mut bytes, payload)
-            }
-            Protocol::Icmp => ip.icmpv6_echo_request(from, echo_number).write(&mut bytes, payload),
-            Protocol::Tcp => ip.tcp(from, to, SEQUENCE, WINDOW).syn().write(&mut bytes, payload),
-            Protocol::Udp => ip.udp(from, to).write(&mut bytes, payload),
-        };
-        written.ok().map(|()| bytes)
+        IpPacket { source: self.client, destination: (self.server.ip(), port).into(), body }
     }
 
     /// Selects packets from the client, packets to it, and ICMP errors that quote the probe. The server's address is left
@@ -250,6 +231,7 @@ mod tests {
     fn a_reverse_query_names_the_server() {
         let (client, server) = (([10, 32, 0, 2], 61_000).into(), ([10, 96, 0, 10], 53).into());
         let packet = Flow { protocol: Protocol::Udp, client, server }.encode_reverse_query(64).unwrap();
+        assert_eq!(&packet[28..40], b"mw\0\0\0\x01\0\0\0\0\0\0", "one question, without recursion");
         assert_eq!(&packet[40..], b"\x0210\x010\x0296\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01");
     }
 
