@@ -1,10 +1,11 @@
 //! What an ephemeral node does when it is told to stop: it gives its addresses back, unless pods will outlive the daemon.
 
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
 
-use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use meshwork_sys::subprocess::{self, Limits};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use crate::ipam::allocator::Allocator;
 use crate::node::NodeHandle;
@@ -13,8 +14,8 @@ use crate::tasks::sandboxes;
 /// Keeps the whole shutdown within the 10 s that container runtimes allow by default.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// systemd answers at once unless it is stuck.
-const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(1);
+/// systemd answers at once, with one word, unless it is stuck.
+const SYSTEMD_LIMITS: Limits = Limits::new(Duration::from_secs(1), 1024);
 
 /// Lets gossip publish the departure before the links close.
 const PUBLISH_DELAY: Duration = Duration::from_millis(250);
@@ -52,7 +53,6 @@ pub(super) async fn leave(allocator: &Allocator, node: &NodeHandle) {
 
 /// Whether systemd is shutting the host down, which ends its pods too. Without systemd, that is unknown.
 async fn is_host_stopping() -> bool {
-    let mut command = Command::new("systemctl");
-    command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
-    matches!(timeout(SYSTEMD_TIMEOUT, command.output()).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+    let ask = || subprocess::run(Command::new("systemctl").arg("is-system-running"), &[], SYSTEMD_LIMITS);
+    matches!(spawn_blocking(ask).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }
