@@ -2,11 +2,12 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256, digest};
 use data_encoding::HEXLOWER;
+use meshwork_sys::file::{self, Durability, Replacement};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -21,6 +22,8 @@ const MAX_FILE_BYTES: u64 = MAX_DATA_BYTES as u64 + 1024;
 
 const SNAPSHOT: &str = "snapshot.json";
 const TEMPORARY: &str = "snapshot.new";
+/// Not [`TEMPORARY`], because earlier releases would overwrite a leftover in place, and with it another cache.
+const TEMPORARY_LINK: &str = "snapshot.link";
 /// Exists while changes have been applied but not saved.
 const OUTDATED: &str = "outdated";
 
@@ -129,7 +132,41 @@ impl DiskCache {
     /// # Errors
     /// It cannot be written. The previous one is then removed, because it could bring back access that has been revoked.
     pub fn save(&self, data: &impl Serialize) -> Result<(), CacheError> {
-        self.write(data).inspect_err(|_| self.discard())
+        self.save_or_link(data, &mut None)
+    }
+
+    /// Saves one snapshot in several caches. They share a file if their file system allows it.
+    pub(crate) fn save_all(caches: &[Self], data: &impl Serialize) -> Vec<Result<(), CacheError>> {
+        let mut written = None;
+        caches.iter().map(|cache| cache.save_or_link(data, &mut written)).collect()
+    }
+
+    /// `written` is a cache that holds `data`, with the lock that keeps another process from replacing its file.
+    fn save_or_link<'a>(
+        &'a self,
+        data: &impl Serialize,
+        written: &mut Option<(&'a Self, File)>,
+    ) -> Result<(), CacheError> {
+        let mut save = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            // Two daemons overlap during a takeover.
+            let directory = File::open(&self.directory)?;
+            directory.lock()?;
+            if written.as_ref().is_none_or(|(source, _)| self.link(source, &directory).is_err()) {
+                self.write(data)?;
+                *written = Some((self, directory));
+            }
+            Ok(())
+        };
+        save().inspect_err(|_| self.discard())
+    }
+
+    fn link(&self, source: &Self, directory: &File) -> io::Result<()> {
+        let temporary = self.directory.join(TEMPORARY_LINK);
+        file::remove(&temporary)?;
+        fs::hard_link(source.path(), &temporary)?;
+        fs::rename(temporary, self.path())?;
+        directory.sync_all()
     }
 
     fn write(&self, data: &impl Serialize) -> Result<(), CacheError> {
@@ -138,13 +175,9 @@ impl DiskCache {
         if checksum.bytes > MAX_DATA_BYTES {
             return Err(CacheError::TooLarge);
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        // Two daemons overlap during a takeover.
-        let directory = File::open(&self.directory)?;
-        directory.lock()?;
         let temporary = self.directory.join(TEMPORARY);
-        let mut file =
-            BufWriter::new(File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?);
+        let replacement = Replacement::create(&temporary, file::PRIVATE)?;
+        let mut file = BufWriter::new(replacement.file());
         let envelope = Envelope {
             format: FORMAT,
             cluster: &self.cluster,
@@ -152,14 +185,12 @@ impl DiskCache {
             data,
         };
         serde_json::to_writer(&mut file, &envelope).map_err(io::Error::from)?;
-        file.flush()?;
-        file.get_ref().sync_all()?;
-        fs::rename(temporary, self.path())?;
-        Ok(directory.sync_all()?)
+        file.into_inner().map_err(io::Error::from)?;
+        Ok(replacement.commit(&self.path(), Durability::Durable)?)
     }
 
     fn discard(&self) {
-        for name in [SNAPSHOT, TEMPORARY] {
+        for name in [SNAPSHOT, TEMPORARY, TEMPORARY_LINK] {
             let _ = fs::remove_file(self.directory.join(name));
         }
     }

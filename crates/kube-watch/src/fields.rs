@@ -31,9 +31,33 @@ impl Fields {
     pub(crate) fn new(paths: &[&'static str]) -> Self {
         let mut root = Self::default();
         for path in paths.iter().chain(&["metadata.name", "metadata.namespace"]) {
-            path.split('.').fold(&mut root, |parent, name| parent.0.entry(name).or_default());
+            // A label's key may contain dots.
+            let depth = if path.starts_with("metadata.labels.") { 3 } else { MAX_DEPTH };
+            path.splitn(depth, '.').fold(&mut root, |parent, name| parent.0.entry(name).or_default());
         }
         root
+    }
+
+    /// Also selects what `other` does.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        if self.0.is_empty() || other.0.is_empty() {
+            return self.0.clear();
+        }
+        for (name, within) in &other.0 {
+            self.0.entry(name).or_insert_with(|| within.clone()).merge(within);
+        }
+    }
+
+    /// Removes the other fields from a decoded object.
+    pub(crate) fn retain(&self, value: &mut Value) {
+        match value {
+            _ if self.0.is_empty() => {}
+            Value::Object(fields) => {
+                fields.retain(|name, value| self.0.get(name.as_str()).inspect(|within| within.retain(value)).is_some());
+            }
+            Value::Array(items) => items.iter_mut().for_each(|item| self.retain(item)),
+            _ => {}
+        }
     }
 
     pub(crate) fn select(&self, object: &RawValue) -> Value {
@@ -63,6 +87,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn each_selection_can_be_recovered_from_a_union() {
+        let text =
+            r#"{"metadata": {"labels": {"a.io/b": "", "c": ""}}, "ports": [{"port": 1, "name": "a"}], "spec": 1}"#;
+        let object = serde_json::from_str(text).unwrap();
+        let all = ["ports", "ports.port", "metadata.labels", "metadata.labels.a.io/b"].map(|path| Fields::new(&[path]));
+        assert_eq!(all[3].select(object), json!({ "metadata": { "labels": { "a.io/b": "" } } }));
+        for pair in all.iter().flat_map(|first| all.iter().map(move |second| [first, second])) {
+            let mut union = pair[0].clone();
+            union.merge(pair[1]);
+            for fields in pair {
+                let mut selected = union.select(object);
+                assert!(selected.get("spec").is_none());
+                fields.retain(&mut selected);
+                assert_eq!(selected, fields.select(object));
+            }
+        }
+    }
 
     #[test]
     fn a_bad_value_affects_only_its_own_field() {

@@ -7,7 +7,7 @@
 //! - [`watch`]: retries them; [`definitions`] signals when an optional kind appears
 //! - [`events`]: delivers typed objects
 //! - [`on_demand`]: watches only metadata, and fetches the few objects that are needed whole
-//! - [`mirror`]: watches several kinds, and keeps them in an [`object_map`] and a [`cache`] for restarts
+//! - [`mirror`]: watches several kinds for several consumers; its [`store`] keeps them in an [`object_map`] and a [`cache`]
 //! - [`health`]: the state of all watches, for `status` and readiness
 
 mod cache;
@@ -20,6 +20,7 @@ mod mirror;
 mod object_map;
 mod on_demand;
 mod server;
+mod store;
 mod stream;
 #[cfg(test)]
 mod tests;

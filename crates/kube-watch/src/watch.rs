@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+use futures_util::future::select_all;
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -54,6 +55,8 @@ pub struct Watch {
     /// If set, a single 404 at startup does not prove that the kind is gone.
     pub(crate) has_cached_objects: bool,
     pub(crate) monitor: Monitor,
+    /// Those of the watches that were merged into this one.
+    merged_monitors: Vec<Monitor>,
 }
 
 impl Watch {
@@ -76,6 +79,7 @@ impl Watch {
             max_refused_backoff: MAX_REFUSED_BACKOFF,
             has_cached_objects: false,
             monitor: Monitor::default(),
+            merged_monitors: Vec::new(),
         }
     }
 
@@ -137,6 +141,30 @@ impl Watch {
         Self { monitor: monitor.clone(), ..self }
     }
 
+    /// Makes this watch do the work of another one too.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        let scope = |it: &Self| {
+            (it.paths.clone(), it.query.labels.clone(), it.query.field_selector.clone(), it.definitions.is_some())
+        };
+        assert_eq!(scope(self), scope(other), "the watches of one kind must select the same objects");
+        self.query.fields.merge(&other.query.fields);
+        if self.query.whole_objects != other.query.whole_objects {
+            self.query.whole_objects = WholeObjects::Always;
+        }
+        self.query.renewal_s = self.query.renewal_s.min(other.query.renewal_s);
+        self.skip_if_forbidden |= other.skip_if_forbidden;
+        self.merged_monitors.extend(other.monitors().cloned());
+    }
+
+    /// Whether its listener can do without a list.
+    pub(crate) const fn may_skip(&self) -> bool {
+        self.skip_if_forbidden || self.definitions.is_some()
+    }
+
+    fn monitors(&self) -> impl Iterator<Item = &Monitor> {
+        std::iter::once(&self.monitor).chain(&self.merged_monitors)
+    }
+
     /// Reports all objects, then every change, until the listener breaks.
     pub async fn run<K: DeserializeOwned>(self, listener: impl Listener<K>) {
         let listener = decoded(&self.name, &self.monitor, listener);
@@ -164,11 +192,12 @@ impl Watch {
     }
 
     pub(crate) async fn feed(self, mut sink: impl Sink) {
+        let health = Vec::from_iter(self.monitors().map(|monitor| monitor.register(&self.name)));
         // The only error that is not retried is a stopped listener.
-        let _ = self.retry(&self.monitor.register(&self.name), &mut sink).await;
+        let _ = self.retry(&health, &mut sink).await;
     }
 
-    async fn retry(&self, health: &Registration, sink: &mut impl Sink) -> Result<Infallible, Failure> {
+    async fn retry(&self, health: &[Registration], sink: &mut impl Sink) -> Result<Infallible, Failure> {
         let delays = || (backoff(MAX_BACKOFF), backoff(self.max_refused_backoff));
         let ((mut transient, mut refused), mut position, mut trust_absence) =
             (delays(), None, !self.has_cached_objects);
@@ -179,7 +208,7 @@ impl Watch {
             let mut observed = |event| {
                 if matches!(event, Event::Established) {
                     established = Some(Instant::now());
-                    health.succeed();
+                    health.iter().for_each(Registration::succeed);
                 }
                 sink(event)
             };
@@ -201,7 +230,7 @@ impl Watch {
                 (Err(_), _) if resumed && position.is_none() => continue,
                 (Err(Failure::NotServed), Some(definitions)) => {
                     trust_absence = true;
-                    health.succeed();
+                    health.iter().for_each(Registration::succeed);
                     if absence_is_confirmed {
                         sink.send(Event::Listed(BTreeSet::new()))?;
                         definitions.wait_for(&self.definition()).await;
@@ -211,7 +240,7 @@ impl Watch {
                     Some(ABSENCE_GRACE)
                 }
                 (Err(failure), _) => {
-                    health.fail(&failure);
+                    health.iter().for_each(|health| health.fail(&failure));
                     // Optional kinds have few objects, so lists can stand in for a watch that the role lacks.
                     if self.definitions.is_some() && matches!(failure, Failure::Status(FORBIDDEN, _)) {
                         position = None;
@@ -235,12 +264,13 @@ impl Watch {
             Some(position) => position,
             None => position.insert(self.list(sink).await?),
         };
+        let stalled = Vec::from_iter(self.monitors().map(|monitor| Box::pin(monitor.stalled.notified())));
         let result = tokio::select! {
             result = self.query.watch(position, sink) => result,
-            () = self.monitor.stalled.notified() => return Err(Failure::Timeout),
+            _ = select_all(stalled) => return Err(Failure::Timeout),
         };
         if self.query.renewal_s == HEARTBEAT_RENEWAL_S && matches!(result, Err(Failure::Timeout)) {
-            self.monitor.stalled.notify_waiters();
+            self.monitors().for_each(|monitor| monitor.stalled.notify_waiters());
         }
         result
     }
