@@ -1,9 +1,12 @@
 //! Populates the cluster zone from Services, EndpointSlices and Namespaces.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Service as ServiceObject, ServicePort};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
@@ -38,17 +41,21 @@ const SERVICE_FIELDS: &[&str] = &[
     "spec.ports.protocol",
 ];
 
-/// Watches the cluster forever. Notifies `changed` when the cluster DNS Service may have changed.
-pub(crate) async fn maintain(
-    server: &Server,
-    book: &ZoneStore,
-    changed: &Notify,
-    monitor: &Monitor,
-    cache: Option<PathBuf>,
-) {
+/// What the watches share with the server. They may run on another thread.
+#[derive(Clone)]
+pub(crate) struct Feed {
+    pub(crate) book: Arc<ZoneStore>,
+    /// Notified after the cluster DNS Service may have changed.
+    pub(crate) changed: Arc<Notify>,
+    pub(crate) monitor: Monitor,
+}
+
+/// The watches that keep the zone up to date.
+pub(crate) async fn mirror<'a>(server: &Server, feed: &'a Feed, cache: Option<PathBuf>) -> Mirror<'a> {
+    let Feed { book, changed, monitor } = feed;
     let connection = monitor.connect(server).await;
-    let lists = std::cell::Cell::new(0u8);
-    let listed = |which: u8| {
+    let lists = Rc::new(Cell::new(0u8));
+    let listed = move |which: u8| {
         lists.set(lists.get() | which);
         if lists.get() == 7 {
             change(book, |zone| zone.is_complete = true);
@@ -56,34 +63,36 @@ pub(crate) async fn maintain(
         }
         ControlFlow::Continue(())
     };
-    let namespaces = decoded("namespaces", monitor, |event: WatchEvent<Namespace>| {
+    let (namespaces_listed, services_listed) = (listed.clone(), listed.clone());
+    let namespaces = decoded("namespaces", monitor, move |event: WatchEvent<Namespace>| {
         match event {
             WatchEvent::Put(namespace) => put_namespace(book, namespace.metadata.name.as_deref(), true),
             WatchEvent::Gone(key) => put_namespace(book, Some(&key.name), false),
-            WatchEvent::Listed => return listed(1),
+            WatchEvent::Listed => return namespaces_listed(1),
         }
         ControlFlow::Continue(())
     });
-    let services = decoded("services", monitor, |event: WatchEvent<ServiceObject>| {
+    let services = decoded("services", monitor, move |event: WatchEvent<ServiceObject>| {
         match event {
             WatchEvent::Put(object) => {
                 let (key, service) = (key_of(&object.metadata.namespace, &object.metadata.name), service(&object));
-                if service.is_dns {
+                let is_dns = service.is_dns;
+                change(book, |zone| zone.put_service(&key, Some(service)));
+                if is_dns {
                     changed.notify_one();
                 }
-                change(book, |zone| zone.put_service(&key, Some(service)));
             }
             WatchEvent::Gone(ObjectKey { namespace, name }) => {
                 change(book, |zone| zone.put_service(&key_of(&namespace, &Some(name)), None));
                 changed.notify_one();
             }
-            WatchEvent::Listed => return listed(2),
+            WatchEvent::Listed => return services_listed(2),
         }
         ControlFlow::Continue(())
     });
     // A deletion event has only the slice's name, so remember each slice's Service.
     let mut owners = BTreeMap::<ObjectKey, ServiceKey>::new();
-    let slices = decoded("endpointslices", monitor, |event: WatchEvent<EndpointSlice>| {
+    let slices = decoded("endpointslices", monitor, move |event: WatchEvent<EndpointSlice>| {
         let (key, now) = match event {
             WatchEvent::Put(object) => (ObjectKey::of(&object), owner(&object).map(|owner| (owner, slice(object)))),
             WatchEvent::Gone(key) => (key, None),
@@ -111,7 +120,7 @@ pub(crate) async fn maintain(
     mirror.add(Watch::new(Api::<Namespace>::all(client())).fields(&[]).heartbeat(), Churn::Low, namespaces);
     mirror.add(Watch::new(Api::<ServiceObject>::all(client())).fields(SERVICE_FIELDS), Churn::Low, services);
     mirror.add(Watch::new(Api::<EndpointSlice>::all(client())).fields(ENDPOINT_SLICE_FIELDS), Churn::High, slices);
-    mirror.run().await;
+    mirror
 }
 
 fn change<T>(book: &ZoneStore, change: impl FnOnce(&mut ClusterZone) -> T) -> Option<T> {

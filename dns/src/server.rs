@@ -12,12 +12,13 @@ use hickory_server::proto::op::{Message, Query, ResponseCode};
 use hickory_server::proto::rr::{Record, RecordType};
 use ipnet::IpNet;
 use meshwork_api::quota::Overflow;
-use meshwork_kubernetes::{DiskCache, Monitor};
+use meshwork_kubernetes::{DiskCache, Mirror, Monitor};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::config::{Cluster, Config};
 use crate::handler::Handler;
+use crate::kubernetes::{self, Feed};
 use crate::listen::{self, ListenerStatus};
 use crate::metrics::MetricsSnapshot;
 use crate::name::{BadName, WireName, wire_of};
@@ -27,7 +28,13 @@ use crate::upstream::Forwarder;
 use crate::zones::ZoneStore;
 
 /// The cache of the cluster zone, within the state directory.
-const CACHE_DIRECTORY: &str = "dns-cache";
+pub(crate) const CACHE_DIRECTORY: &str = "dns-cache";
+
+/// Who watches the cluster.
+pub(crate) enum Watcher {
+    ServerThread { cache: Option<PathBuf> },
+    Caller,
+}
 
 /// The running name server.
 pub struct Dns {
@@ -36,7 +43,7 @@ pub struct Dns {
     config: Config,
     listener_status: ListenerStatus,
     cluster: watch::Receiver<ClusterDns>,
-    watches: Monitor,
+    feed: Feed,
     runtime: Handle,
 }
 
@@ -95,28 +102,21 @@ impl Dns {
     /// # Errors
     /// The thread cannot be started. Bind failures are retried, and reported by [`Dns::status`].
     pub fn start(config: Config, held: &BTreeSet<IpAddr>) -> io::Result<Self> {
-        Self::spawn(config, held, None, &[])
+        Self::spawn(config, held, Watcher::ServerThread { cache: None }, &[])
     }
 
-    /// Like [`Self::start`], and caches the cluster zone in `state_dir` for restarts during an API server outage.
+    /// Starts a server whose caller runs [`Self::cluster_mirror`]. It also serves the mesh zone under each of `aliases`.
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn start_with_cache(config: Config, held: &BTreeSet<IpAddr>, state_dir: &Path) -> io::Result<Self> {
-        Self::start_with_aliases(config, held, state_dir, &[])
+    pub fn start_unwatched(config: Config, held: &BTreeSet<IpAddr>, aliases: &[WireName]) -> io::Result<Self> {
+        Self::spawn(config, held, Watcher::Caller, aliases)
     }
 
-    /// Like [`Self::start_with_cache`], and also serves the mesh zone under each of the domains `aliases`.
-    ///
-    /// # Errors
-    /// The thread cannot be started.
-    pub fn start_with_aliases(
-        config: Config,
-        held: &BTreeSet<IpAddr>,
-        state_dir: &Path,
-        aliases: &[WireName],
-    ) -> io::Result<Self> {
-        Self::spawn(config, held, Some(state_dir.join(CACHE_DIRECTORY)), aliases)
+    /// The watches that fill the cluster zone and cache it in `state_dir`. `None` outside Kubernetes.
+    pub async fn cluster_mirror(&self, state_dir: &Path) -> Option<Mirror<'_>> {
+        let server = &self.config.cluster.as_ref()?.server;
+        Some(kubernetes::mirror(server, &self.feed, Some(state_dir.join(CACHE_DIRECTORY))).await)
     }
 
     /// Removes the cached cluster zone.
@@ -124,10 +124,10 @@ impl Dns {
         DiskCache::purge(&state_dir.join(CACHE_DIRECTORY));
     }
 
-    fn spawn(
+    pub(crate) fn spawn(
         config: Config,
         held: &BTreeSet<IpAddr>,
-        cache: Option<PathBuf>,
+        watcher: Watcher,
         aliases: &[WireName],
     ) -> io::Result<Self> {
         let servers: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
@@ -141,22 +141,23 @@ impl Dns {
         let responder = Arc::new(Responder::new(handler));
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (decide, cluster) = watch::channel(taken);
+        let monitor = config.cluster.as_ref().map(|cluster| Monitor::new(&cluster.server)).unwrap_or_default();
         let dns = Self {
+            feed: Feed { book: Arc::clone(&book), changed: Arc::default(), monitor },
             book,
             responder,
             listener_status: ListenerStatus::default(),
             cluster,
-            watches: config.cluster.as_ref().map(|cluster| Monitor::new(&cluster.server)).unwrap_or_default(),
             runtime: runtime.handle().clone(),
             config,
         };
         dns.allow(&[]);
         let (responder, listener_status, config) =
             (Arc::clone(&dns.responder), Arc::clone(&dns.listener_status), dns.config.clone());
-        let watches = dns.watches.clone();
+        let feed = dns.feed.clone();
         thread::Builder::new()
             .name("dns".to_owned())
-            .spawn(move || runtime.block_on(run(&responder, &listener_status, &config, &decide, &watches, cache)))?;
+            .spawn(move || runtime.block_on(run(&responder, &listener_status, &config, &decide, &feed, watcher)))?;
         Ok(dns)
     }
 
@@ -253,7 +254,7 @@ impl Dns {
             .iter()
             .filter_map(|(address, fault)| Some(format!("cannot serve DNS at {address}: {}", fault.as_ref()?)));
         let forwarder = &self.responder.handler.forwarder;
-        let watch_faults = self.watches.health().faults.into_iter().map(|fault| format!("cluster DNS: {fault}"));
+        let watch_faults = self.feed.monitor.health().faults.into_iter().map(|fault| format!("cluster DNS: {fault}"));
         Status {
             listen: self.listening(),
             upstream: forwarder.servers(),
@@ -266,7 +267,7 @@ impl Dns {
     /// Whether a watch for the cluster zone has not worked yet since the server started.
     #[must_use]
     pub fn blocks_rollout(&self) -> bool {
-        self.config.cluster.is_some() && self.watches.health().blocks_rollout
+        self.config.cluster.is_some() && self.feed.monitor.health().blocks_rollout
     }
 
     /// The current metrics.
@@ -359,8 +360,8 @@ async fn run(
     listener_status: &ListenerStatus,
     config: &Config,
     decide: &watch::Sender<ClusterDns>,
-    watches: &Monitor,
-    cache: Option<PathBuf>,
+    feed: &Feed,
+    watcher: Watcher,
 ) {
     let Handler { book, forwarder } = &responder.handler;
     let all = |cluster: &ClusterDns| -> BTreeSet<SocketAddr> {
@@ -370,9 +371,12 @@ async fn run(
     forwarder.exclude(wanted.borrow().clone());
     let follow_cluster = async {
         let Some(Cluster { server, takeover, .. }) = &config.cluster else { return };
-        let changed = Arc::new(Notify::new());
-        let objects = crate::kubernetes::maintain(server, book, &changed, watches, cache);
-        tokio::join!(objects, takeover::maintain(book, *takeover, &changed, decide));
+        let objects = async {
+            if let Watcher::ServerThread { cache } = watcher {
+                kubernetes::mirror(server, feed, cache).await.run().await;
+            }
+        };
+        tokio::join!(objects, takeover::maintain(book, *takeover, &feed.changed, decide));
     };
     let follow_address = async {
         while decided.changed().await.is_ok() {

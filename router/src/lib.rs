@@ -15,7 +15,7 @@
 //! - `subnets`: routes to the networks behind members
 //! - [`observe`]: events and health
 //!
-//! `service_proxy` replaces kube-proxy, on its own threads.
+//! `service_proxy` replaces kube-proxy, on its own threads. `cluster_watch` watches Kubernetes for it, DNS and BGP.
 //!
 //! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
@@ -24,6 +24,7 @@ mod access;
 pub mod api;
 mod bgp;
 mod bypass;
+mod cluster_watch;
 mod compat;
 pub mod config;
 #[doc(hidden)]

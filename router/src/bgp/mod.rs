@@ -23,12 +23,15 @@ use meshwork_bgp::Restart;
 use tokio::sync::oneshot;
 
 pub(crate) use self::withdrawal::purge;
+use crate::cluster_watch::Consumer;
 use crate::config::{BgpConfig, Config, ConfigError};
 use crate::node::NodeHandle;
 use crate::service_proxy::ServiceProxy;
 
 /// Dropping this closes the connections without a notification, so the routers keep the routes for the next process.
 pub(crate) struct Running {
+    /// Set if Service addresses are announced.
+    pub(crate) consumer: Option<Arc<dyn Consumer>>,
     _stop: oneshot::Sender<()>,
 }
 
@@ -76,15 +79,17 @@ pub(crate) fn start(
     let (runtime, (stop, stopped)) = (runtime()?, oneshot::channel());
     let restart = if found_datapath { Restart::ForwardingPreserved } else { Restart::ForwardingLost };
     let (config, node) = (Arc::clone(config), node.clone());
+    let feed = Arc::new(services::Feed::new(bgp.kubernetes.clone()));
+    let consumer = bgp.kubernetes.is_some().then(|| Arc::clone(&feed) as Arc<dyn Consumer>);
     meshwork_supervisor::spawn_thread("bgp", move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = speaker::run(bgp, &config, &node, proxy, restart) => {}
+                _ = speaker::run(bgp, &config, &node, proxy, restart, &feed) => {}
                 _ = stopped => {}
             }
         });
     })?;
-    Ok(Some(Running { _stop: stop }))
+    Ok(Some(Running { consumer, _stop: stop }))
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {

@@ -3,9 +3,8 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::ControlFlow;
-use std::path::Path;
 
+use futures_util::future::LocalBoxFuture;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
@@ -14,7 +13,8 @@ use meshwork_api::quota::{Overflow, divide};
 use meshwork_kubernetes::{Churn, DiskCache, Mirror, Monitor, ObjectKey, Server, Watch, WatchEvent};
 use serde_json::Value;
 
-use crate::config::OutsideAccess;
+use crate::cluster_watch::{Consumer, Inbox};
+use crate::config::{Config, OutsideAccess};
 
 /// In the state directory. With it, a restart during an API server outage keeps the routes.
 pub(super) const CACHE_DIRECTORY: &str = "bgp-cache";
@@ -170,23 +170,51 @@ fn update<T: PartialEq>(map: &mut BTreeMap<ObjectKey, T>, key: ObjectKey, value:
     has_changed
 }
 
-/// Keeps the catalog up to date. Never returns.
-pub(super) async fn watch(server: &Server, monitor: &Monitor, state_dir: &Path, catalog: &RefCell<Catalog>) {
-    let connection = monitor.connect(server).await;
-    let mut mirror = Mirror::new(monitor, Some(DiskCache::new(state_dir.join(CACHE_DIRECTORY), &connection)));
-    let listener = |handle: fn(&mut Catalog, WatchEvent<Value>)| {
-        move |event| {
-            handle(&mut catalog.borrow_mut(), event);
-            ControlFlow::Continue(())
+/// Carries objects from the cluster watch to the speaker's thread.
+#[derive(Default)]
+pub(super) struct Feed {
+    server: Option<Server>,
+    pub(super) monitor: Monitor,
+    services: Inbox<Value>,
+    slices: Inbox<Value>,
+    node: Inbox<Value>,
+}
+
+impl Feed {
+    pub(super) fn new(server: Option<Server>) -> Self {
+        Self { monitor: server.as_ref().map(Monitor::new).unwrap_or_default(), server, ..Self::default() }
+    }
+
+    /// Keeps the catalog up to date. Never returns.
+    pub(super) async fn run(&self, catalog: &RefCell<Catalog>) {
+        loop {
+            tokio::select! {
+                events = self.services.take() => events.for_each(|event| catalog.borrow_mut().service(event)),
+                events = self.slices.take() => events.for_each(|event| catalog.borrow_mut().slice(event)),
+                events = self.node.take() => events.for_each(|event| catalog.borrow_mut().own_node(event)),
+            }
+            // A stream of changes must not delay keepalives.
+            tokio::task::yield_now().await;
         }
-    };
-    let services = Watch::new(Api::<Service>::all(connection.client.clone())).fields(SERVICE_FIELDS).heartbeat();
-    let slices = Watch::new(Api::<EndpointSlice>::all(connection.client.clone())).fields(SLICE_FIELDS);
-    mirror.add(services, Churn::Low, listener(Catalog::service));
-    mirror.add(slices, Churn::High, listener(Catalog::slice));
-    let node = Watch::new(Api::<Node>::all(connection.client.clone())).object(&catalog.borrow().node);
-    mirror.add_recent(node.fields(&["metadata.labels"]).skip_if_forbidden(), Churn::Low, listener(Catalog::own_node));
-    mirror.run().await;
+    }
+}
+
+impl Consumer for Feed {
+    fn mirror<'a>(&'a self, config: &'a Config) -> LocalBoxFuture<'a, Option<Mirror<'a>>> {
+        Box::pin(async move {
+            let connection = self.monitor.connect(self.server.as_ref()?).await;
+            let client = || connection.client.clone();
+            let cache = DiskCache::new(config.state_dir.join(CACHE_DIRECTORY), &connection);
+            let mut mirror = Mirror::new(&self.monitor, Some(cache));
+            let services = Watch::new(Api::<Service>::all(client())).fields(SERVICE_FIELDS).heartbeat();
+            mirror.add(services, Churn::Low, self.services.listener(ObjectKey::of_json));
+            let slices = Watch::new(Api::<EndpointSlice>::all(client())).fields(SLICE_FIELDS);
+            mirror.add(slices, Churn::High, self.slices.listener(ObjectKey::of_json));
+            let node = Watch::new(Api::<Node>::all(client())).object(&config.nickname).fields(&["metadata.labels"]);
+            mirror.add_recent(node.skip_if_forbidden(), Churn::Low, self.node.listener(ObjectKey::of_json));
+            Some(mirror)
+        })
+    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::connection::Timers;
 use super::interfaces::Interfaces;
 use super::peer::{self, Inputs};
-use super::services::{self, Catalog};
+use super::services::{Catalog, Feed};
 use super::withdrawal;
 use crate::config::{BgpConfig, BgpPeer, Config};
 use crate::ipam::owners::OwnPrefixes;
@@ -62,15 +62,9 @@ pub(super) async fn run(
     node: &NodeHandle,
     proxy: Option<ServiceProxy>,
     restart: Restart,
+    feed: &Feed,
 ) -> Result<(), NodeGone> {
     let catalog = RefCell::new(Catalog::new(bgp.access.clone(), config.nickname.clone()));
-    let monitor = bgp.kubernetes.as_ref().map(Monitor::new).unwrap_or_default();
-    let watch_services = async {
-        match &bgp.kubernetes {
-            Some(server) => services::watch(server, &monitor, &config.state_dir, &catalog).await,
-            None => std::future::pending().await,
-        }
-    };
     let speaker = Speaker {
         bgp: &bgp,
         config,
@@ -90,8 +84,8 @@ pub(super) async fn run(
         address_error: None,
     };
     tokio::select! {
-        outcome = speaker.run(&catalog, &monitor) => outcome,
-        () = watch_services => Ok(()),
+        outcome = speaker.run(&catalog, &feed.monitor) => outcome,
+        () = feed.run(&catalog) => Ok(()),
     }
 }
 

@@ -30,6 +30,7 @@ use meshwork_identity::{Identity, Secrets};
 use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
 use meshwork_state::{NodeState, StateError};
 use meshwork_supervisor as supervisor;
+use meshwork_sys::file::{self, Durability};
 use meshwork_sys::netlink::{Netlink, TableFamily, firewall_table};
 use meshwork_sys::nft;
 use meshwork_sys::process::raise_open_file_limit;
@@ -43,6 +44,7 @@ use self::carrier::{Carried, Carrier};
 use self::servers::{Servers, SocketPath};
 use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
+use crate::cluster_watch::{self, Consumer};
 use crate::config::{BYTES_PER_MBIT, Config, DiagnosticsSettings, Resolved, RingStart, Settings, Takeover};
 use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
@@ -205,6 +207,12 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     let service_proxy =
         ServiceProxy::start(settings.service_proxy.clone(), config, node.clone(), listener_state.subscribe())?;
     let bgp = crate::bgp::start(settings.bgp.clone(), config, &node, service_proxy.clone(), found_datapath)?;
+    let consumers = [
+        dns.clone().filter(|dns| dns.cluster_domain().is_some()).map(|dns| dns as Arc<dyn Consumer>),
+        service_proxy.as_ref().map(ServiceProxy::consumer),
+        bgp.as_ref().and_then(|bgp| bgp.consumer.clone()),
+    ];
+    cluster_watch::start(consumers.into_iter().flatten().collect(), Arc::clone(config))?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
     let rotator = Rotator::new(Arc::clone(config), node.clone(), parts.control.exchange_dialer(), keychain);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
@@ -302,7 +310,7 @@ async fn assemble(
     let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, settings.manages_firewall)?);
     let policy = PolicyGate::new(config.policy_wait, allocator.store().restored().policy_controller);
     kernel.protect_policy(policy.needs_interlock());
-    let start_dns = |dns| Dns::start_with_aliases(dns, &held, &config.state_dir, &settings.migration.dns_alias);
+    let start_dns = |dns| Dns::start_unwatched(dns, &held, &settings.migration.dns_alias);
     let dns = config.dns.clone().map(start_dns).transpose()?.map(Arc::new);
     if let Some(dns) = &dns {
         dns.allow(&underlay.addresses);
@@ -373,7 +381,7 @@ fn mark_if_new(state: &NodeState, state_dir: &Path) -> Result<(), StateError> {
         return Ok(());
     }
     let path = DiagnosticsSettings::marker(state_dir);
-    crate::durable_file::replace(&path, b"").map_err(|source| StateError::Io { path, source })
+    file::replace(&path, b"", file::PRIVATE, Durability::Durable).map_err(|source| StateError::Io { path, source })
 }
 
 /// Reuses the predecessor's metrics listener unless the address has changed.

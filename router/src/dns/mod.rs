@@ -11,11 +11,20 @@ pub(crate) mod zone;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use futures_util::future::LocalBoxFuture;
 use meshwork_api::model::{DnsStatus, Resolver};
 use meshwork_dns::Dns;
 use meshwork_ipam::Leases;
+use meshwork_kubernetes::Mirror;
 
+use crate::cluster_watch::Consumer;
 use crate::config::{Config, is_for_dns};
+
+impl Consumer for Dns {
+    fn mirror<'a>(&'a self, config: &'a Config) -> LocalBoxFuture<'a, Option<Mirror<'a>>> {
+        Box::pin(self.cluster_mirror(&config.state_dir))
+    }
+}
 
 /// The `resolv.conf` of a pod in this namespace.
 pub(crate) fn resolver(dns: Option<&Dns>, namespace: &str) -> Resolver {

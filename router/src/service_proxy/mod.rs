@@ -43,6 +43,7 @@ use tokio::time::sleep;
 use self::catalog::{Catalog, HealthChecks};
 use self::plan::Binding;
 use self::worker::Worker;
+use crate::cluster_watch::Consumer;
 use crate::config::{Config, ServiceProxyConfig};
 use crate::datapath::kernel::PROXY_TABLE;
 use crate::datapath::kernel::balancer::Scope;
@@ -73,6 +74,8 @@ const MAX_LISTED_BACKENDS: usize = 4;
 struct Shared {
     config: ServiceProxyConfig,
     monitor: Monitor,
+    has_inherited_rules: bool,
+    inboxes: watches::Inboxes,
     catalog: Mutex<Catalog>,
     /// Wakes the worker.
     wake: Wake,
@@ -147,6 +150,8 @@ impl ServiceProxy {
         let file = health_checks::file(&config.socket);
         let shared = Arc::new(Shared {
             monitor: Monitor::new(&settings.server),
+            has_inherited_rules: has_rules,
+            inboxes: watches::Inboxes::default(),
             catalog: Mutex::new(Catalog::new(config.nickname.clone(), settings.max_elements)),
             config: settings,
             wake: Wake::new().map_err(refused)?,
@@ -161,14 +166,14 @@ impl ServiceProxy {
         let own = Arc::clone(&shared);
         supervisor::spawn_thread("proxy-flows", move || flows::run(&own)).map_err(refused)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(refused)?;
-        let (own, name, cache) = (Arc::clone(&shared), config.nickname.clone(), cache_directory(config));
+        let own = Arc::clone(&shared);
         let watch = move || {
             runtime.block_on(async {
                 supervisor::spawn("health check server", health_checks::serve(Arc::clone(&own), file));
                 supervisor::spawn("search for kube-proxy", search_for_kube_proxy(Arc::clone(&own)));
                 supervisor::spawn("count of affinity entries", count_affinity(Arc::clone(&own)));
                 supervisor::spawn("service proxy's reporter", report(Arc::clone(&own), node));
-                watches::run(&own, &name, cache, has_rules).await;
+                watches::run(&own).await;
             });
         };
         supervisor::spawn_thread("proxy-watch", watch).map_err(refused)?;
@@ -182,6 +187,10 @@ impl ServiceProxy {
         if let Err(error) = runtime_files::remove(&file) {
             tracing::warn!(%error, path = %file.display(), "failed to remove a runtime file");
         }
+    }
+
+    pub(crate) fn consumer(&self) -> Arc<dyn Consumer> {
+        Arc::<Shared>::clone(&self.0)
     }
 
     pub(crate) fn readiness(&self) -> Readiness {

@@ -8,11 +8,14 @@ use std::net::IpAddr;
 use meshwork_kubernetes::ObjectKey;
 use serde::Deserialize;
 
-/// Leaves out the Services of other proxies, headless Services, and the slices of both.
-pub(super) const SELECTOR: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
+/// These mark the Services of other proxies, headless Services, and the slices of both.
+pub(super) const EXCLUDING_LABELS: [&str; 2] =
+    ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 
 pub(super) const SERVICE_FIELDS: &[&str] = &[
     "metadata.creationTimestamp",
+    "metadata.labels.service.kubernetes.io/service-proxy-name",
+    "metadata.labels.service.kubernetes.io/headless",
     "spec.type",
     "spec.clusterIPs",
     "spec.externalIPs",
@@ -244,7 +247,7 @@ impl Endpoint {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeObject {
-    metadata: Metadata,
+    pub(super) metadata: Metadata,
     spec: NodeSpec,
     status: NodeStatus,
 }

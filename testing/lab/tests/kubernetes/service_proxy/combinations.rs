@@ -4,12 +4,13 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::thread;
+use std::os::unix::fs::MetadataExt;
+use std::{fs, thread};
 
 use meshwork_api::model::{Bgp, Status};
 use meshwork_lab::topology::is_overlay;
 use meshwork_lab::{Host, Lab, Pod, Running, native};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::peers::{Server, ask, expect, expect_status, wait_for};
 use super::{TIMEOUT, at, cluster_ips, flags, numbered};
@@ -36,6 +37,7 @@ fn the_proxy_replaces_kube_proxy_and_works_with_bgp_and_every_datapath() {
     let mut racks = Racks::build(Lab::build("svccombined").unwrap(), &[1, 2]);
     racks.start_routers("", "");
     let cluster = Cluster::start(&racks);
+    each_kind_is_watched_and_saved_once(&cluster);
     let monitor = RouteMonitor::start(&racks);
     let held = switch_from_kube_proxy(&cluster);
     outside_access(&cluster);
@@ -49,6 +51,8 @@ fn the_proxy_replaces_kube_proxy_and_works_with_bgp_and_every_datapath() {
 struct Cluster<'a> {
     racks: &'a Racks,
     api: ApiServer,
+    /// The API server's own watches.
+    idle_watches: [u32; 4],
     client: Pod,
     backend: Pod,
     _server: Server,
@@ -60,6 +64,7 @@ impl<'a> Cluster<'a> {
         let [h1, h2] = [1, 2].map(|number| racks.lab.host(number));
         let address = outside_addresses(CLIENT)[0].to_string();
         let api = ApiServer::start_at(&racks.outside, &h1.directory(), &address, &[WITHOUT_ACCOUNTS.to_owned()], "");
+        let idle_watches = open_watches(racks, &api);
         for (host, more) in [(h1, &[][..]), (h2, PROXY)] {
             let mut object = node(host);
             let listed = addresses(host).map(|address| json!({ "type": "InternalIP", "address": address }));
@@ -83,7 +88,8 @@ impl<'a> Cluster<'a> {
             object["ports"].as_array_mut().unwrap()[1..].clone_from_slice(&ports);
             api.apply(&object).unwrap();
         }
-        let cluster = Self { racks, api, client, _server: Server::start(backend.namespace(), "c"), backend };
+        let cluster =
+            Self { racks, api, idle_watches, client, _server: Server::start(backend.namespace(), "c"), backend };
         cluster.wait_for_announcement();
         cluster
     }
@@ -177,6 +183,31 @@ fn assert_open([one, other]: &[TcpStream; 2]) {
         from.write_all(b"?").unwrap();
         to.read_exact(&mut [0]).unwrap();
     }
+}
+
+/// The watches of Services, EndpointSlices, Namespaces and Nodes in the API server's metrics.
+fn open_watches(racks: &Racks, api: &ApiServer) -> [u32; 4] {
+    let config: Value = serde_json::from_slice(&fs::read(api.kubeconfig()).unwrap()).unwrap();
+    let url = format!("{}/metrics", config["clusters"][0]["cluster"]["server"].as_str().unwrap());
+    let (token, certificate) = (config["users"][0]["user"]["token"].as_str().unwrap(), api.certificate());
+    let line = ["curl", "-sf", "--cacert", certificate.to_str().unwrap(), "--oauth2-bearer", token, &url];
+    let metrics = racks.outside.exec(line).unwrap();
+    ["services", "endpointslices", "namespaces", "nodes"].map(|kind| {
+        let parts = ["apiserver_longrunning_requests{", "verb=\"WATCH\"", &format!(",resource=\"{kind}\"")];
+        let series = metrics.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()).sum()
+    })
+}
+
+/// Both daemons run DNS and BGP, and h2 also the proxy.
+fn each_kind_is_watched_and_saved_once(cluster: &Cluster<'_>) {
+    let expected = format!("{:?}", cluster.idle_watches.map(|count| count + 2));
+    let state = cluster.racks.lab.host(2).state();
+    wait_until("one file for all caches", || {
+        let links = |cache| fs::metadata(state.join(cache).join("snapshot.json")).map_or(0, |file| file.nlink());
+        ["dns-cache", "proxy-cache", "bgp-cache"].map(links) == [3; 3]
+    });
+    wait_for("one watch per kind and daemon", &expected, || format!("{:?}", open_watches(cluster.racks, &cluster.api)));
 }
 
 /// Starts kube-proxy on h1, and waits for its rules.
