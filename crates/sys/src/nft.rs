@@ -7,6 +7,8 @@
 //! created. The container image therefore has two: an old one, whose sets every version can read, and a new one that is
 //! used only after the old one has crashed.
 
+mod owned_table;
+
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -16,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
+pub use self::owned_table::{ForeignChange, OwnedTable};
 use crate::{Error, Result};
 
 /// Maximum bytes of error output to keep. `nft` quotes whole script lines, which may be long.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use meshwork_npc::ruleset::Ruleset;
 use meshwork_npc::script::{INTERLOCK_PRIORITY, POD_LINK_PREFIX, TABLE, cuts_of, difference, whole};
-use meshwork_sys::netlink::{Changes, Interlock, Netlink, Transactions, Watch, firewall_generation};
-use meshwork_sys::nft;
+use meshwork_sys::netlink::{Changes, Interlock, Netlink, Watch, firewall_generation};
+use meshwork_sys::nft::{self, ForeignChange, OwnedTable};
 use meshwork_sys::wake::Wake;
 
 use super::connections::BlockedConnections;
@@ -21,7 +21,7 @@ const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(super) struct Enforcer {
     /// `None` if unknown, which forces a full table replacement.
     installed: Option<Ruleset>,
-    transactions: Transactions,
+    table: OwnedTable,
     /// Held once the table is installed, on kernels that support it.
     interlock: Option<Interlock>,
     /// Blocked connections, preserved when the table is replaced.
@@ -65,9 +65,7 @@ impl Enforcer {
 
     /// Handles a change notification. An external change forces a full reinstall in the next pass.
     pub(super) fn handle_changes(&mut self, changes: &Changes) {
-        let foreign = changes.firewall.iter().filter(|generation| !self.transactions.take(**generation)).count() > 0;
-        let stands = || firewall_generation().is_ok_and(|generation| self.transactions.stands(generation));
-        if self.installed.is_some() && (foreign || changes.firewall_lost && !stands()) {
+        if self.table.observe(changes) != ForeignChange::None && self.installed.is_some() {
             tracing::warn!("another process changed the policy rules; restoring them");
             self.installed = None;
         }
@@ -80,7 +78,7 @@ impl Enforcer {
             if script.is_empty() {
                 return Ok(false);
             }
-            match self.apply(&script) {
+            match self.table.apply(&script) {
                 Ok(()) => {
                     self.installed = Some(wanted.clone());
                     return Ok(true);
@@ -89,7 +87,7 @@ impl Enforcer {
             }
         }
         self.installed = None;
-        self.apply(&(whole(wanted) + &self.cuts.script()))?;
+        self.table.apply(&(whole(wanted) + &self.cuts.script()))?;
         if self.interlock.is_none() {
             self.interlock = Interlock::install("meshwork-npc-interlock", INTERLOCK_PRIORITY, POD_LINK_PREFIX)
                 .inspect_err(|error| tracing::warn!(%error, "cannot protect policy from `nft flush ruleset`; use Linux 5.12 or later"))
@@ -101,13 +99,6 @@ impl Enforcer {
 
     /// Writes the current set of blocked connections to the kernel.
     pub(super) fn sync_blocked(&mut self) -> meshwork_sys::Result<()> {
-        self.apply(&self.cuts.script())
-    }
-
-    fn apply(&mut self, script: &str) -> meshwork_sys::Result<()> {
-        let before = firewall_generation()?;
-        nft::apply(script)?;
-        self.transactions.note(before, firewall_generation()?);
-        Ok(())
+        self.table.apply(&self.cuts.script())
     }
 }

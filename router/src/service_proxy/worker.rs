@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meshwork_sys::netlink::{Batch, Committer, Netlink, Scope, Transactions, Watch, firewall_generation};
-use meshwork_sys::{Result, nft, sysctl};
+use meshwork_sys::netlink::{Batch, Netlink, Scope, Watch};
+use meshwork_sys::nft::{ForeignChange, OwnedTable};
+use meshwork_sys::{Result, sysctl};
 use tokio::sync::watch;
 
 use super::affinity::Affinity;
@@ -36,8 +37,7 @@ pub(super) struct Worker {
     script: String,
     netlink: Netlink,
     watch: Watch,
-    committer: Committer,
-    transactions: Transactions,
+    table: OwnedTable,
     ledger: Ledger,
     affinity: Affinity,
     /// What becomes due once the ledger's changes are in the kernel.
@@ -72,8 +72,7 @@ impl Worker {
             script,
             watch: Watch::start(&[PROXY_TABLE], &netlink)?,
             netlink,
-            committer: Committer::default(),
-            transactions: Transactions::default(),
+            table: OwnedTable::default(),
             ledger: Ledger::default(),
             affinity: Affinity::default(),
             flow_checks: flows::Checks::new(),
@@ -118,15 +117,13 @@ impl Worker {
 
     fn observe_kernel(&mut self) -> Result<()> {
         let changes = self.watch.changes()?;
-        let mut is_damaged =
-            changes.firewall.iter().filter(|generation| !self.transactions.take(**generation)).count() > 0;
         if changes.firewall_lost {
             // A large transaction overflows every listener. The old socket may have lost a transaction's end.
             self.watch = Watch::start(&[PROXY_TABLE], &self.netlink)?;
-            is_damaged |= !self.needs_script && !has_script()?;
-            self.is_suspect |= !self.transactions.stands(firewall_generation()?);
         }
-        if is_damaged {
+        let foreign = self.table.observe(&changes);
+        self.is_suspect |= foreign == ForeignChange::Possible;
+        if foreign == ForeignChange::Certain || (changes.firewall_lost && !self.needs_script && !has_script()?) {
             tracing::warn!("another program changed the table inet {PROXY_TABLE}; reloading it");
             self.ledger.invalidate();
             (self.needs_script, self.is_damaged) = (true, true);
@@ -181,7 +178,7 @@ impl Worker {
         }
         let batch = self.ledger.take_batch();
         if !batch.is_empty() {
-            let outcome = if is_reload { self.reload(batch) } else { self.commit(batch) };
+            let outcome = if is_reload { self.reload(batch) } else { self.table.commit(batch) };
             self.record(&outcome, is_reload, started);
             if outcome.is_err() {
                 self.ledger.invalidate();
@@ -214,9 +211,7 @@ impl Worker {
     }
 
     fn apply_script(&mut self) -> Result<()> {
-        let before = firewall_generation()?;
-        nft::apply(&self.script)?;
-        self.transactions.note(before, firewall_generation()?);
+        self.table.apply(&self.script)?;
         self.needs_script = false;
         if let Err(error) = sysctl::write(BE_LIBERAL, "1") {
             tracing::warn!(%error, "failed to set {BE_LIBERAL}; set it to 1 on kernels before 6.1");
@@ -228,17 +223,11 @@ impl Worker {
     fn reload(&mut self, batch: Batch) -> Result<()> {
         self.is_suspect = false;
         self.apply_script()?;
-        self.commit(batch)?;
+        self.table.commit(batch)?;
         self.affinity.distrust_all();
         let catalog = lock(&self.shared.catalog);
         let udp = catalog.bindings().filter(|binding| binding.frontend.protocol == UDP);
         self.flow_checks.extend(udp.map(|binding| (binding.frontend, Some(Arc::clone(&binding.backends)))));
-        Ok(())
-    }
-
-    fn commit(&mut self, batch: Batch) -> Result<()> {
-        let (before, after) = self.committer.commit(batch)?;
-        self.transactions.note(before, after);
         Ok(())
     }
 
@@ -282,7 +271,7 @@ impl Worker {
             self.next_sweep = Instant::now() + SWEEP_INTERVAL.max(started.elapsed());
         }
         if let Some(batch) = self.sweep.pop()
-            && let Err(error) = self.commit(batch)
+            && let Err(error) = self.table.commit(batch)
         {
             tracing::debug!(%error, "failed to delete affinity entries");
         }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use meshwork_sys::netlink::{Batch, Changes, Committer, Netlink, Transactions, firewall_generation};
-use meshwork_sys::{Result, nft};
+use meshwork_sys::Result;
+use meshwork_sys::netlink::{Changes, Netlink};
+use meshwork_sys::nft::{ForeignChange, OwnedTable};
 
 use super::desired::Overlay;
 use super::host_firewall::HostFirewall;
@@ -21,7 +22,8 @@ pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
 pub(super) struct Filters {
     /// The guard script in force; empty if unknown.
     installed: String,
-    transactions: Transactions,
+    /// Also writes the table of exported services, which the same watch covers.
+    pub(super) table: OwnedTable,
     perimeter: Perimeter,
     isolation: Isolation,
     /// The isolated pools that have objects in the kernel.
@@ -36,7 +38,7 @@ impl Filters {
     pub(super) fn start(perimeter: Perimeter, manage_host_firewall: bool, netlink: &Netlink) -> Result<Self> {
         Ok(Self {
             installed: String::new(),
-            transactions: Transactions::default(),
+            table: OwnedTable::default(),
             perimeter,
             isolation: Isolation::default(),
             installed_pools: isolation::installed()?,
@@ -78,9 +80,7 @@ impl Filters {
         if !changes.settings.is_empty() {
             self.perimeter.observe_forwarding();
         }
-        let foreign = changes.firewall.iter().filter(|generation| !self.transactions.take(**generation)).count() > 0;
-        let unchanged = || firewall_generation().is_ok_and(|generation| self.transactions.stands(generation));
-        let touched = foreign || (changes.firewall_lost && !unchanged());
+        let touched = self.table.observe(changes) != ForeignChange::None;
         if touched {
             self.invalidate();
         }
@@ -103,7 +103,7 @@ impl Filters {
         }
         let outdated = script != self.installed;
         if outdated {
-            self.apply(&script)?;
+            self.table.apply(&script)?;
             self.installed_pools.extend(self.isolation.pools.keys());
             self.installed = script;
         }
@@ -114,7 +114,7 @@ impl Filters {
         // Where the underlay routes pod addresses, the source checks must hold during a flush, like isolation.
         let is_routed = self.perimeter.announced.is_some() || routing.native().is_some();
         self.interlock.set_isolating(is_routed || !self.isolation.pools.is_empty());
-        self.interlock.reconcile(!overlay.pods.is_empty(), |script| apply(&mut self.transactions, script))?;
+        self.interlock.reconcile(!overlay.pods.is_empty(), |script| self.table.apply(script))?;
         Ok(outdated)
     }
 
@@ -124,31 +124,12 @@ impl Filters {
         if script.is_empty() {
             return;
         }
-        let unhooked = isolation::unhook(&self.isolation).map_or(Ok(()), |unhook| self.apply(&unhook));
-        match unhooked.and_then(|()| self.apply(&script)) {
+        let unhooked = isolation::unhook(&self.isolation).map_or(Ok(()), |unhook| self.table.apply(&unhook));
+        match unhooked.and_then(|()| self.table.apply(&script)) {
             Ok(()) => self.installed_pools = self.isolation.pools.keys().copied().collect(),
             Err(error) => tracing::debug!(%error, "failed to delete the rules of an unused pool; retrying"),
         }
     }
-
-    /// Changes one of our tables, and records the transaction as ours.
-    pub(super) fn apply(&mut self, script: &str) -> Result<()> {
-        apply(&mut self.transactions, script)
-    }
-
-    /// Like [`Self::apply`], over netlink.
-    pub(super) fn commit(&mut self, batch: Batch) -> Result<()> {
-        let (before, after) = Committer::default().commit(batch)?;
-        self.transactions.note(before, after);
-        Ok(())
-    }
-}
-
-fn apply(transactions: &mut Transactions, script: &str) -> Result<()> {
-    let before = firewall_generation()?;
-    nft::apply(script)?;
-    transactions.note(before, firewall_generation()?);
-    Ok(())
 }
 
 /// The script for the table `inet meshwork`. Some features insert at the front of chains, so the order of calls decides precedence.

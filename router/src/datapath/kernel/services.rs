@@ -11,11 +11,11 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{Batch, TableFamily, has_set};
+use meshwork_sys::nft::OwnedTable;
 
 pub(super) use super::balancer::UDP;
 use super::balancer::{self, FAMILIES, HAIRPIN, Item, REFUSE, Scope, Script};
 use super::desired::Overlay;
-use super::filters::Filters;
 use crate::services::Frontends;
 use crate::services::addresses::{RANGE4, RANGE6};
 
@@ -77,17 +77,17 @@ impl NatTable {
     }
 
     /// Brings the kernel from `installed`, or from an unknown state, to this table. Returns whether it wrote anything.
-    pub(super) fn install(&self, installed: Option<&Self>, filters: &mut Filters) -> Result<bool> {
+    pub(super) fn install(&self, installed: Option<&Self>, table: &mut OwnedTable) -> Result<bool> {
         if let Some(installed) = installed.filter(|installed| installed.skeleton == self.skeleton) {
             let batch = self.changes_since(installed);
-            return if batch.is_empty() { Ok(false) } else { filters.commit(batch).map(|()| true) };
+            return if batch.is_empty() { Ok(false) } else { table.commit(batch).map(|()| true) };
         }
         if self.inputs.is_none() {
             // The idempotent `add` lets `delete` succeed if the table is missing.
-            filters.apply(&format!("add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n"))?;
+            table.apply(&format!("add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n"))?;
             return Ok(true);
         }
-        filters.apply(&self.skeleton)?;
+        table.apply(&self.skeleton)?;
         let mut batch = Batch::new(TABLE_NAME);
         balancer::reset(&mut batch, &[Scope::Cluster]);
         if has_set(TableFamily::Inet, TABLE_NAME, "to4_1")? {
@@ -96,7 +96,7 @@ impl NatTable {
             }
         }
         self.items.iter().for_each(|item| item.add_to(&mut batch));
-        filters.commit(batch).map(|()| true)
+        table.commit(batch).map(|()| true)
     }
 
     fn changes_since(&self, installed: &Self) -> Batch {

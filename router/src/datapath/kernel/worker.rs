@@ -318,7 +318,7 @@ impl Worker {
         let wanted = NatTable::new(overlay, frontends);
         // After a failure the kernel's state is unknown, so the next attempt repeats all steps in full.
         let installed = self.nat_table.take();
-        let has_changed = wanted.install(installed.as_ref(), &mut self.filters)?;
+        let has_changed = wanted.install(installed.as_ref(), &mut self.filters.table)?;
         // Also with unchanged rules: a backend that is no longer preferred can fail while it still has clients.
         service_flows::remove_stale(installed.as_ref().map(NatTable::frontends), frontends)?;
         self.nat_table = Some(wanted);
