@@ -8,7 +8,7 @@ use std::time::Instant;
 use meshwork_wire::record::{PeerRecord, Ranges};
 
 use super::Node;
-use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::desired::{Desired, Features, Overlay};
 use crate::ipam::owners::prefixes_of;
 use crate::paths::vxlan_peers::local_terms;
 use crate::store::Update;
@@ -60,19 +60,20 @@ impl Node {
 
     fn update_datapath(&mut self, now: Instant) {
         self.work.reconciliations += 1;
+        let mut features = self.io.kernel.features();
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
             let mut local = Vec::from_iter(self.local_prefixes(&view));
             if let Some(traffic) = self.subnets.update(now, &mut self.mesh.writer(), |peer| self.io.tunnel.path(peer)) {
                 local.extend(&traffic.advertised);
                 self.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
-                self.io.kernel.set_subnet_traffic(traffic);
+                features.subnets = Some(Arc::new(traffic));
             }
             if let Some(mut traffic) = self.node_addresses.desired(&self.mesh) {
                 self.subnets.filter_hosts(&self.mesh, &mut traffic.peers);
                 local.extend(traffic.own.iter().copied().map(ipnet::IpNet::from));
                 self.tunnel_peers.set_hosts(&traffic.peers);
-                self.io.kernel.set_node_traffic(traffic);
+                features.nodes = Some(Arc::new(traffic));
             }
             self.io.tunnel.set_local(local);
             let (changed, removed) = self.tunnel_peers.take_changes(now, &self.mesh, &view, links);
@@ -86,22 +87,35 @@ impl Node {
             self.dirty.overlay = true;
         }
         if std::mem::take(&mut self.dirty.overlay) {
-            self.update_pools(now);
+            self.sync_pools(now, &mut features);
             self.update_dns_clients();
-            self.native.flush(&self.vxlan, |traffic| self.io.kernel.set_native_traffic(traffic));
-            self.io.kernel.set_tcp_listener(self.fallback.listening());
-            self.io.kernel.apply(self.overlay());
+            features.native = self.native.flush(&self.vxlan).map(Arc::new);
+            features.tcp_listener = self.fallback.listening();
+            self.io.kernel.submit(Desired { overlay: self.overlay(), features });
             self.subscriptions.links_changed();
         }
     }
 
-    /// Must precede every desired state that has a new pod.
+    /// The desired state for a request that cannot wait for the next batch. The caller must pass it to the kernel.
+    pub(super) fn desired_now(&mut self, now: Instant) -> Desired {
+        let mut features = self.io.kernel.features();
+        self.sync_pools(now, &mut features);
+        Desired { overlay: self.overlay(), features }
+    }
+
+    /// Queues a desired state that isolates every lease.
     pub(super) fn update_pools(&mut self, now: Instant) {
+        let desired = self.desired_now(now);
+        self.io.kernel.submit(desired);
+    }
+
+    /// Must precede every desired state that has a new pod.
+    fn sync_pools(&mut self, now: Instant, features: &mut Features) {
         self.pools.update(now, &mut self.mesh.writer());
         self.pools.flush(|table, catalog| self.io.allocator.set_pools(table, Some(catalog)).is_some());
         self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
         if let Some(isolation) = self.pools.poll_isolation(now, &self.mesh, &self.io.allocator.view()) {
-            self.io.kernel.set_isolation(isolation);
+            features.isolation = Arc::new(isolation);
         }
     }
 
@@ -197,7 +211,7 @@ impl Node {
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());
-            self.io.kernel.take_news().into_iter().for_each(|news| datapath::record_news(events, news));
+            self.io.kernel.take_events().into_iter().for_each(|event| datapath::record_news(events, event));
             let paths = self.paths().paths;
             self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
             self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());

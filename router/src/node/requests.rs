@@ -257,9 +257,9 @@ impl Node {
     pub fn confirm(&mut self, link: &str, lease: PodKey) -> impl Future<Output = Result<(), KernelError>> + use<> {
         self.pods.confirm(link.to_owned(), lease);
         self.subscriptions.link_created(link);
-        self.update_pools(Instant::now());
+        let desired = self.desired_now(Instant::now());
         self.update_dns_clients();
-        self.io.kernel.route_pod(link.to_owned(), self.overlay())
+        self.io.kernel.install(desired, Some(link.to_owned()))
     }
 
     /// Records that the routing of a lease changed.
@@ -314,8 +314,8 @@ impl Node {
             self.subscriptions.links_changed();
             self.update_exports(Instant::now());
         }
-        self.update_pools(Instant::now());
-        (self.own.addresses().to_vec(), self.io.kernel.put(self.overlay()))
+        let desired = self.desired_now(Instant::now());
+        (self.own.addresses().to_vec(), self.io.kernel.install(desired, None))
     }
 
     /// Whether the host refuses connections from the overlay.

@@ -1,4 +1,4 @@
-//! Computes the desired routes and nexthop objects. No I/O.
+//! The desired state of the kernel, and the routes and nexthop objects that follow from it. No I/O.
 //!
 //! - Each pod range, local or remote, is routed to the TUN with the node's overlay address as source.
 //! - So are the virtual Service ranges, if Services exist. Packets that miss DNAT are rejected first.
@@ -15,9 +15,13 @@ use meshwork_api::health::PROBE_LINK;
 use meshwork_sys::netlink::{Family, Nexthop, Route, RouteKind, RouteMtu, Scope};
 use meshwork_wire::PeerId;
 
+use super::isolation::Isolation;
 use super::mac_of;
+use super::native::NativeTraffic;
 use super::nexthop_ids::{self, PeerNexthops};
+use super::node_traffic::NodeTraffic;
 use super::probe::ProbeAddresses;
+use super::subnet_traffic::SubnetTraffic;
 use super::vxlan::{VxlanConfig, VxlanDevices, VxlanPeer};
 use super::{ROUTE_PROTOCOL, host_prefix};
 use crate::services::Frontends;
@@ -26,7 +30,35 @@ use crate::services::addresses::{RANGE4, RANGE6};
 /// Any other route to the same prefix takes precedence.
 const WORST_METRIC: u32 = u32::MAX;
 
-/// The desired state of this node's datapath.
+/// The complete desired state of this node's datapath. It is cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Desired {
+    pub(crate) overlay: Arc<Overlay>,
+    pub(crate) features: Features,
+}
+
+/// The optional parts of [`Desired`]. The objects of a feature that is `None` are deleted.
+#[derive(Clone, Default)]
+pub(crate) struct Features {
+    pub(crate) nodes: Option<Arc<NodeTraffic>>,
+    pub(crate) subnets: Option<Arc<SubnetTraffic>>,
+    pub(crate) native: Option<Arc<NativeTraffic>>,
+    pub(crate) isolation: Arc<Isolation>,
+    /// The bound TCP listener, which the host firewall must admit.
+    pub(crate) tcp_listener: Option<SocketAddr>,
+}
+
+impl Desired {
+    /// The peer may already refuse unencrypted traffic, and readiness waits for the node's own addresses.
+    pub(super) fn is_urgent_after(&self, before: &Self) -> bool {
+        let is_kept = |path| self.features.native.as_ref().is_some_and(|native| native.paths.contains(path));
+        self.overlay.withdraws_vxlan_path_of(&before.overlay)
+            || !before.features.native.iter().flat_map(|native| &native.paths).all(is_kept)
+            || (self.overlay.own4, self.overlay.own6) != (before.overlay.own4, before.overlay.own6)
+    }
+}
+
+/// The desired devices, addresses and routes of the overlay itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overlay {
     /// IPv4 range.
@@ -229,7 +261,7 @@ impl Overlay {
     }
 
     /// Whether an unencrypted path in `before` has been withdrawn or changed.
-    pub(super) fn withdraws_vxlan_path_of(&self, before: &Self) -> bool {
+    fn withdraws_vxlan_path_of(&self, before: &Self) -> bool {
         match (&self.clear, &before.clear) {
             (Some(clear), Some(before)) => clear.withdraws_path_of(before),
             (clear, before) => clear.is_none() && before.is_some(),

@@ -8,7 +8,7 @@
 //! and errors are also queued as [`KernelEvent`] for the node's event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -19,13 +19,9 @@ use meshwork_wire::PeerId;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
 
-use super::desired::Overlay;
+use super::desired::{Desired, Features};
 use super::filters::{Filters, PerimeterDrops};
-use super::isolation::Isolation;
-use super::native::NativeTraffic;
-use super::node_traffic::NodeTraffic;
 use super::perimeter::Perimeter;
-use super::subnet_traffic::SubnetTraffic;
 use super::vxlan::VxlanDevices;
 use super::watcher::Watcher;
 use super::worker::Worker;
@@ -51,16 +47,10 @@ type Reply = oneshot::Sender<Result<(), KernelError>>;
 
 /// A request to the worker.
 pub(super) enum Request {
-    Apply(Arc<Overlay>),
-    Put { overlay: Arc<Overlay>, reply: Reply },
-    RoutePod { link: String, overlay: Arc<Overlay>, reply: Reply },
+    Submit(Desired),
+    Install { desired: Desired, pod_link: Option<String>, reply: Reply },
     Changed(Changes),
     ProtectPolicy(bool),
-    NodeTraffic(NodeTraffic),
-    SubnetTraffic(SubnetTraffic),
-    NativeTraffic(NativeTraffic),
-    Isolation(Isolation),
-    TcpListener(Option<SocketAddr>),
     Stop,
 }
 
@@ -107,6 +97,7 @@ pub(super) type EventQueue = Arc<Mutex<Vec<KernelEvent>>>;
 /// Handle of the worker and watcher threads.
 pub struct KernelDriver {
     requests: Sender<Request>,
+    features: Mutex<Features>,
     health: Arc<Mutex<KernelHealth>>,
     events: EventQueue,
     perimeter_drops: PerimeterDrops,
@@ -117,14 +108,6 @@ pub struct KernelDriver {
 
 impl KernelDriver {
     /// Starts the threads in the caller's network namespace. `held` lists the previous process's DNS addresses on `lo`.
-    ///
-    /// # Errors
-    /// A thread or the netlink subscription cannot be created.
-    pub fn start(netlink: Netlink, held: &BTreeSet<IpAddr>) -> meshwork_sys::Result<Self> {
-        Self::start_with(netlink, held, Perimeter::default(), true)
-    }
-
-    /// Like [`Self::start`], with the operator's settings for this host.
     pub(crate) fn start_with(
         netlink: Netlink,
         held: &BTreeSet<IpAddr>,
@@ -148,7 +131,7 @@ impl KernelDriver {
         };
         let watcher = thread::Builder::new().name("kernel-watch".into()).spawn(move || watcher.run());
         let threads = Mutex::new(vec![worker.map_err(refused)?, watcher.map_err(refused)?]);
-        Ok(Self { requests, health, events, perimeter_drops, changed, shutdown, threads })
+        Ok(Self { requests, features: Mutex::default(), health, events, perimeter_drops, changed, shutdown, threads })
     }
 
     /// Resolves after any change to links, addresses or routes.
@@ -156,34 +139,26 @@ impl KernelDriver {
         self.changed.notified().await;
     }
 
-    /// Queues a desired state, superseding earlier ones.
-    pub fn apply(&self, overlay: Arc<Overlay>) {
-        self.request(Request::Apply(overlay));
+    /// Queues a desired state, superseding earlier ones. The worker may defer it to save CPU time.
+    pub(crate) fn submit(&self, desired: Desired) {
+        self.request(Request::Submit(desired));
     }
 
-    /// Queues a desired state immediately. The future only waits until it is installed.
-    ///
-    /// # Errors
-    /// A kernel request failed.
-    pub fn put(&self, overlay: Arc<Overlay>) -> impl Future<Output = Result<(), KernelError>> + use<> {
-        let (reply, answer) = oneshot::channel();
-        self.request(Request::Put { overlay, reply });
-        async { answer.await.unwrap_or(Err(KernelError::Stopped)) }
-    }
-
-    /// Brings a pod's link up and installs its gateway, routes and source filter. `overlay` must contain the pod. The
-    /// request is queued immediately; the future only waits for the result.
-    ///
-    /// # Errors
-    /// The link is missing, or the kernel rejected a change.
-    pub fn route_pod(
+    /// Queues a desired state immediately. The future only waits until it is installed, and also fails if `pod_link` is
+    /// missing or its routes were rejected.
+    pub(crate) fn install(
         &self,
-        link: String,
-        overlay: Arc<Overlay>,
+        desired: Desired,
+        pod_link: Option<String>,
     ) -> impl Future<Output = Result<(), KernelError>> + use<> {
         let (reply, answer) = oneshot::channel();
-        self.request(Request::RoutePod { link, overlay, reply });
+        self.request(Request::Install { desired, pod_link, reply });
         async { answer.await.unwrap_or(Err(KernelError::Stopped)) }
+    }
+
+    /// The features of the latest desired state, from which the next one takes those that have not changed.
+    pub(crate) fn features(&self) -> Features {
+        self.features.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Deletes a pod's link, and with it the host routes. Idempotent.
@@ -216,31 +191,6 @@ impl KernelDriver {
         self.health.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the host addresses that the overlay carries. They take effect with the next desired state.
-    pub(crate) fn set_node_traffic(&self, traffic: NodeTraffic) {
-        self.request(Request::NodeTraffic(traffic));
-    }
-
-    /// Sets the subnet routes. They take effect with the next desired state.
-    pub(crate) fn set_subnet_traffic(&self, traffic: SubnetTraffic) {
-        self.request(Request::SubnetTraffic(traffic));
-    }
-
-    /// Sets the native routes and their filters. They take effect with the next desired state.
-    pub(crate) fn set_native_traffic(&self, traffic: NativeTraffic) {
-        self.request(Request::NativeTraffic(traffic));
-    }
-
-    /// Sets the isolated pools. They take effect with the next desired state.
-    pub(crate) fn set_isolation(&self, isolation: Isolation) {
-        self.request(Request::Isolation(isolation));
-    }
-
-    /// Sets the bound TCP listener that the host firewall must admit. It takes effect with the next desired state.
-    pub(crate) fn set_tcp_listener(&self, address: Option<SocketAddr>) {
-        self.request(Request::TcpListener(address));
-    }
-
     /// Sets whether network policy must stay closed when the nftables ruleset is flushed.
     pub(crate) fn protect_policy(&self, wanted: bool) {
         self.request(Request::ProtectPolicy(wanted));
@@ -252,8 +202,7 @@ impl KernelDriver {
     }
 
     /// Drains the queued events.
-    #[must_use]
-    pub fn take_news(&self) -> Vec<KernelEvent> {
+    pub(crate) fn take_events(&self) -> Vec<KernelEvent> {
         std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -271,6 +220,9 @@ impl KernelDriver {
 
     /// If the worker has stopped, dropping the reply channel notifies the caller.
     fn request(&self, request: Request) {
+        if let Request::Submit(desired) | Request::Install { desired, .. } = &request {
+            *self.features.lock().unwrap_or_else(PoisonError::into_inner) = desired.features.clone();
+        }
         let _ = self.requests.send(request);
     }
 }

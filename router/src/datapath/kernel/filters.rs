@@ -1,19 +1,17 @@
 //! The packet filtering state of the kernel thread: which guard rules are installed, and what depends on them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{Changes, Netlink};
 use meshwork_sys::nft::{ForeignChange, OwnedTable};
 
-use super::desired::Overlay;
+use super::desired::{Features, Overlay};
 use super::host_firewall::HostFirewall;
 use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
-use super::policy_routing::PolicyRouting;
 use super::{guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
@@ -25,12 +23,10 @@ pub(super) struct Filters {
     /// Also writes the table of exported services, which the same watch covers.
     pub(super) table: OwnedTable,
     perimeter: Perimeter,
-    isolation: Isolation,
     /// The isolated pools that have objects in the kernel.
     installed_pools: BTreeSet<u64>,
     interlock: PolicyInterlock,
     host_firewall: HostFirewall,
-    tcp_listener: Option<SocketAddr>,
     drops: PerimeterDrops,
 }
 
@@ -40,11 +36,9 @@ impl Filters {
             installed: String::new(),
             table: OwnedTable::default(),
             perimeter,
-            isolation: Isolation::default(),
             installed_pools: isolation::installed()?,
             interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
-            tcp_listener: None,
             drops: PerimeterDrops::default(),
         })
     }
@@ -60,14 +54,6 @@ impl Filters {
         // The kernel has this counter only while the node has isolated pods.
         drops.entry(isolation::COUNTER).or_default();
         drops.extend(read);
-    }
-
-    pub(super) fn set_tcp_listener(&mut self, address: Option<SocketAddr>) {
-        self.tcp_listener = address;
-    }
-
-    pub(super) fn set_isolation(&mut self, isolation: Isolation) {
-        self.isolation = isolation;
     }
 
     /// Returns whether the setting changed.
@@ -94,9 +80,8 @@ impl Filters {
     }
 
     /// Returns whether the guard rules were written.
-    pub(super) fn reconcile(&mut self, overlay: &Overlay, routing: &PolicyRouting) -> Result<bool> {
-        let (nodes, subnets, native) = (routing.nodes(), routing.subnets(), routing.native());
-        let script = compose(overlay, &self.perimeter, nodes, subnets, native, &self.isolation, self.tcp_listener);
+    pub(super) fn reconcile(&mut self, overlay: &Overlay, features: &Features) -> Result<bool> {
+        let script = compose(overlay, features, &self.perimeter);
         if !self.perimeter.migrating_from.is_empty() {
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;
@@ -104,44 +89,38 @@ impl Filters {
         let outdated = script != self.installed;
         if outdated {
             self.table.apply(&script)?;
-            self.installed_pools.extend(self.isolation.pools.keys());
+            self.installed_pools.extend(features.isolation.pools.keys());
             self.installed = script;
         }
-        self.remove_unused_pools();
+        self.remove_unused_pools(&features.isolation);
         // After the guard, which filters what the host firewall is about to let through.
-        let is_native = routing.native().is_some_and(|it| it.log_group.is_some());
-        self.host_firewall.update(overlay, self.tcp_listener, is_native, self.perimeter.has_service_proxy);
+        let is_native = features.native.as_ref().is_some_and(|it| it.log_group.is_some());
+        self.host_firewall.update(overlay, features.tcp_listener, is_native, self.perimeter.has_service_proxy);
         // Where the underlay routes pod addresses, the source checks must hold during a flush, like isolation.
-        let is_routed = self.perimeter.announced.is_some() || routing.native().is_some();
-        self.interlock.set_isolating(is_routed || !self.isolation.pools.is_empty());
+        let is_routed = self.perimeter.announced.is_some() || features.native.is_some();
+        self.interlock.set_isolating(is_routed || !features.isolation.pools.is_empty());
         self.interlock.reconcile(!overlay.pods.is_empty(), |script| self.table.apply(script))?;
         Ok(outdated)
     }
 
     /// These objects concern only pods that are gone, so a failure only postpones their removal to the next pass.
-    fn remove_unused_pools(&mut self) {
-        let script = isolation::removal(&self.installed_pools, &self.isolation);
+    fn remove_unused_pools(&mut self, isolation: &Isolation) {
+        let script = isolation::removal(&self.installed_pools, isolation);
         if script.is_empty() {
             return;
         }
-        let unhooked = isolation::unhook(&self.isolation).map_or(Ok(()), |unhook| self.table.apply(&unhook));
+        let unhooked = isolation::unhook(isolation).map_or(Ok(()), |unhook| self.table.apply(&unhook));
         match unhooked.and_then(|()| self.table.apply(&script)) {
-            Ok(()) => self.installed_pools = self.isolation.pools.keys().copied().collect(),
+            Ok(()) => self.installed_pools = isolation.pools.keys().copied().collect(),
             Err(error) => tracing::debug!(%error, "failed to delete the rules of an unused pool; retrying"),
         }
     }
 }
 
 /// The script for the table `inet meshwork`. Some features insert at the front of chains, so the order of calls decides precedence.
-pub(super) fn compose(
-    overlay: &Overlay,
-    perimeter: &Perimeter,
-    nodes: Option<&node_traffic::NodeTraffic>,
-    subnets: Option<&subnet_traffic::SubnetTraffic>,
-    native: Option<&native::NativeTraffic>,
-    isolation: &Isolation,
-    tcp_listener: Option<SocketAddr>,
-) -> String {
+pub(super) fn compose(overlay: &Overlay, features: &Features, perimeter: &Perimeter) -> String {
+    let (nodes, subnets, native) = (features.nodes.as_deref(), features.subnets.as_deref(), features.native.as_deref());
+    let (isolation, tcp_listener) = (&features.isolation, features.tcp_listener);
     let mut script = guard::script(overlay);
     node_traffic::firewall::append(&mut script, overlay, nodes);
     perimeter.append(&mut script, overlay);

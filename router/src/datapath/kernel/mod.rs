@@ -12,6 +12,7 @@
 pub(crate) mod announced;
 pub(crate) mod balancer;
 mod change_log;
+mod compat;
 pub mod desired;
 pub mod driver;
 mod filters;
@@ -19,6 +20,7 @@ pub mod guard;
 mod host_firewall;
 pub(crate) mod iptables_save;
 pub(crate) mod isolation;
+pub(crate) mod layout;
 pub(crate) mod legacy_tables;
 mod migration;
 pub(crate) mod native;
@@ -33,6 +35,7 @@ pub(crate) mod probe;
 mod proxy_source;
 pub mod purge;
 mod reconcile;
+mod route_table;
 mod rules;
 #[cfg(test)]
 mod ruleset;

@@ -6,122 +6,65 @@ use std::collections::BTreeSet;
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowRule, LOCAL_TABLE, Netlink};
 
-use super::ROUTE_PROTOCOL;
-use super::desired::Overlay;
-use super::native::{self, NativeTraffic};
-use super::node_traffic::{self, NodeTraffic};
+use super::desired::{Features, Overlay};
+use super::layout::{ACCEPTED_TABLE, ENCRYPTION_TABLE, NATIVE_TABLES, REPLY_TABLE, RETURN_TABLE};
 use super::reconcile::Reconciled;
-use super::subnet_traffic::{self, SubnetTraffic};
 use super::underlay::has_ipv6;
+use super::{ROUTE_PROTOCOL, native, node_traffic, route_table, subnet_traffic};
 
-/// The desired state of one feature.
-struct Staged<T> {
-    desired: Option<T>,
-    /// Waits for its overlay, so that a resync in between does not report it as a repair.
-    next: Option<T>,
-}
-
-impl<T> Staged<T> {
-    const OFF: Self = Self { desired: None, next: None };
-
-    fn commit(&mut self) {
-        self.desired = self.next.take().or(self.desired.take());
-    }
-}
+/// The tables of host addresses, subnet routes and native routing.
+const TABLES: [&[u32]; 3] = [&[REPLY_TABLE, ENCRYPTION_TABLE], &[ACCEPTED_TABLE, RETURN_TABLE], &NATIVE_TABLES];
 
 /// The kernel worker's state for the features that use policy routing.
 pub(super) struct PolicyRouting {
-    nodes: Staged<NodeTraffic>,
-    subnets: Staged<SubnetTraffic>,
-    native: Staged<NativeTraffic>,
-    /// Whether a previous process's objects have been deleted, for the features that are now off.
-    is_purged: bool,
+    /// The tables that may have routes or rules. At first that is all of them, because of the previous process.
+    in_use: BTreeSet<u32>,
+    has_inherited_rules: bool,
 }
 
 impl PolicyRouting {
     pub(super) fn new() -> Self {
-        Self { nodes: Staged::OFF, subnets: Staged::OFF, native: Staged::OFF, is_purged: false }
-    }
-
-    pub(super) fn stage_nodes(&mut self, traffic: NodeTraffic) {
-        self.nodes.next = Some(traffic);
-    }
-
-    pub(super) fn stage_subnets(&mut self, traffic: SubnetTraffic) {
-        self.subnets.next = Some(traffic);
-    }
-
-    pub(super) fn stage_native(&mut self, traffic: NativeTraffic) {
-        self.native.next = Some(traffic);
-    }
-
-    pub(super) fn withdraws_native_route(&self) -> bool {
-        self.native().zip(self.native.next.as_ref()).is_some_and(|(now, next)| !now.paths.is_subset(&next.paths))
-    }
-
-    pub(super) fn native(&self) -> Option<&NativeTraffic> {
-        self.native.desired.as_ref()
-    }
-
-    pub(super) fn commit(&mut self) {
-        self.native.commit();
-        // The last state after native routing has been turned off.
-        if self.native.desired.take_if(|traffic| traffic.log_group.is_none() && !traffic.has_peers()).is_some() {
-            self.is_purged = false;
-        }
-        self.nodes.commit();
-        self.subnets.commit();
-    }
-
-    pub(super) fn nodes(&self) -> Option<&NodeTraffic> {
-        self.nodes.desired.as_ref()
-    }
-
-    pub(super) fn subnets(&self) -> Option<&SubnetTraffic> {
-        self.subnets.desired.as_ref()
+        Self { in_use: BTreeSet::from_iter(TABLES.concat()), has_inherited_rules: true }
     }
 
     /// Prepares the previous process's rules for this one's firewall.
     pub(super) fn adopt(&self, netlink: &mut Netlink) -> Result<()> {
-        if self.is_purged { Ok(()) } else { node_traffic::routing::widen_inherited_rules(netlink) }
+        if self.has_inherited_rules { node_traffic::routing::widen_inherited_rules(netlink) } else { Ok(()) }
     }
 
     /// Installs the routes and then the rules, and adds the outcome to `pass`.
-    pub(super) fn reconcile(&mut self, netlink: &mut Netlink, overlay: &Overlay, pass: &mut Reconciled) -> Result<()> {
-        match self.nodes() {
-            Some(traffic) => node_traffic::routing::reconcile(netlink, overlay, traffic, pass)?,
-            None if !self.is_purged => node_traffic::routing::purge(netlink)?,
-            None if self.subnets().is_none() && self.native().is_none() => return Ok(()),
-            None => {}
+    pub(super) fn reconcile(
+        &mut self,
+        netlink: &mut Netlink,
+        overlay: &Overlay,
+        features: &Features,
+        pass: &mut Reconciled,
+    ) -> Result<()> {
+        let (nodes, subnets, native) = (features.nodes.as_ref(), features.subnets.as_ref(), features.native.as_ref());
+        let tables = TABLES.into_iter().zip([nodes.is_some(), subnets.is_some(), native.is_some()]);
+        let needed: BTreeSet<u32> = tables.filter(|(_, is_on)| *is_on).flat_map(|(own, _)| own).copied().collect();
+        self.in_use.extend(&needed);
+        if self.in_use.is_empty() {
+            return Ok(());
         }
-        match self.subnets() {
-            Some(traffic) => subnet_traffic::routing::reconcile(netlink, overlay, traffic, pass)?,
-            None if !self.is_purged => subnet_traffic::routing::purge(netlink)?,
-            None => {}
-        }
-        let sources = match self.native() {
-            Some(traffic) => native::routing::reconcile(netlink, overlay, traffic, pass)?,
-            None if !self.is_purged => native::routing::purge(netlink).map(|()| Vec::new())?,
-            None => Vec::new(),
-        };
+        nodes.map_or(Ok(()), |it| node_traffic::routing::reconcile(netlink, overlay, it, pass))?;
+        subnets.map_or(Ok(()), |it| subnet_traffic::routing::reconcile(netlink, overlay, it, pass))?;
+        let sources = native.map_or(Ok(Vec::new()), |it| native::routing::reconcile(netlink, overlay, it, pass))?;
+        self.in_use.difference(&needed).try_for_each(|table| route_table::purge(netlink, *table))?;
         // Host addresses come first, because they are more specific than any subnet.
         let for_nodes = node_traffic::routing::PRIORITIES;
-        let before_native = for_nodes + self.subnets().map_or(0, |_| subnet_traffic::routing::PRIORITIES);
-        let first = first_priority(netlink, before_native + self.native().map_or(0, |_| native::routing::PRIORITIES))?;
+        let before_native = for_nodes + subnets.map_or(0, |_| subnet_traffic::routing::PRIORITIES);
+        let first = first_priority(netlink, before_native + native.map_or(0, |_| native::routing::PRIORITIES))?;
         let native = native::routing::rules(overlay, &sources, first + before_native);
-        let nodes = self.nodes().map(|traffic| node_traffic::routing::rules(overlay, traffic, first));
-        let subnets = self.subnets().map(|traffic| subnet_traffic::routing::rules(overlay, traffic, first + for_nodes));
+        let nodes = nodes.map(|traffic| node_traffic::routing::rules(overlay, traffic, first));
+        let subnets = subnets.map(|traffic| subnet_traffic::routing::rules(overlay, traffic, first + for_nodes));
         let has_ipv6 = has_ipv6();
-        let wanted = nodes
-            .into_iter()
-            .chain(subnets)
-            .flatten()
-            .chain(native)
-            .filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
+        let wanted = nodes.into_iter().chain(subnets).flatten().chain(native);
+        let wanted = wanted.filter(|rule| has_ipv6 || rule.source.addr().is_ipv4());
         if replace_rules(netlink, &wanted.collect())? {
             pass.changed.note("routing rules for", "node addresses, subnets or native routing");
         }
-        self.is_purged = true;
+        (self.in_use, self.has_inherited_rules) = (needed, false);
         Ok(())
     }
 }
@@ -129,9 +72,7 @@ impl PolicyRouting {
 /// Deletes the rules and their tables. Returns whether there were any rules.
 pub(super) fn purge(netlink: &mut Netlink) -> Result<bool> {
     let had_rules = replace_rules(netlink, &BTreeSet::new())?;
-    node_traffic::routing::purge(netlink)?;
-    subnet_traffic::routing::purge(netlink)?;
-    native::routing::purge(netlink)?;
+    TABLES.concat().into_iter().try_for_each(|table| route_table::purge(netlink, table))?;
     Ok(had_rules)
 }
 

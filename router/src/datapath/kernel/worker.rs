@@ -15,10 +15,9 @@ use ipnet::IpNet;
 use meshwork_sys::netlink::{EVERY_INTERFACE, Netlink, Rule, firewall_counters};
 
 use super::change_log::ChangeLog;
-use super::desired::{Overlay, Routing};
+use super::desired::{Desired, Overlay, Routing};
 use super::driver::{EventQueue, KernelError, KernelEvent, KernelHealth, Request};
 use super::filters::Filters;
-use super::isolation::Isolation;
 use super::policy_routing::PolicyRouting;
 use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
@@ -61,11 +60,9 @@ pub(super) struct Worker {
     netlink: Netlink,
     health: Arc<Mutex<KernelHealth>>,
     events: EventQueue,
-    desired: Option<Arc<Overlay>>,
+    desired: Option<Desired>,
     filters: Filters,
     policy_routing: PolicyRouting,
-    /// Waits for the next desired state, so that a resync does not take it for a repair.
-    staged_isolation: Option<Isolation>,
     /// The installed NAT rules for Services, if known.
     nat_table: Option<NatTable>,
     /// Interfaces whose settings may have been changed.
@@ -83,7 +80,7 @@ pub(super) struct Worker {
     resync_interval: Duration,
     last_counter_read: Instant,
     /// The next desired state, deferred by the CPU throttle.
-    deferred: Option<Arc<Overlay>>,
+    deferred: Option<Desired>,
     throttle: Throttle,
 }
 
@@ -105,7 +102,6 @@ impl Worker {
             desired,
             filters,
             policy_routing: PolicyRouting::new(),
-            staged_isolation: None,
             nat_table: None,
             settings: BTreeSet::new(),
             devices,
@@ -182,26 +178,18 @@ impl Worker {
         let (mut waiting, mut latest) = (Vec::new(), None);
         for request in requests {
             match request {
-                Request::Apply(overlay) => latest = Some(overlay),
-                Request::Put { overlay, reply } => {
-                    latest = Some(overlay);
-                    waiting.push((None, reply));
+                Request::Submit(desired) => latest = Some(desired),
+                Request::Install { desired, pod_link, reply } => {
+                    latest = Some(desired);
+                    waiting.push((pod_link, reply));
                 }
-                Request::RoutePod { link, overlay, reply } => {
-                    latest = Some(overlay);
-                    waiting.push((Some(link), reply));
-                }
-                Request::NodeTraffic(traffic) => self.policy_routing.stage_nodes(traffic),
-                Request::SubnetTraffic(traffic) => self.policy_routing.stage_subnets(traffic),
-                Request::NativeTraffic(traffic) => self.policy_routing.stage_native(traffic),
-                Request::Isolation(isolation) => self.staged_isolation = Some(isolation),
-                Request::TcpListener(address) => self.filters.set_tcp_listener(address),
                 Request::Changed(_) | Request::ProtectPolicy(_) => {}
                 Request::Stop => return ControlFlow::Break(()),
             }
         }
         let Some(latest) = latest else { return ControlFlow::Continue(()) };
-        if waiting.is_empty() && Instant::now() < self.throttle.ready_at() && !self.is_urgent(&latest) {
+        let is_urgent = || self.desired.as_ref().is_none_or(|before| latest.is_urgent_after(before));
+        if waiting.is_empty() && Instant::now() < self.throttle.ready_at() && !is_urgent() {
             self.deferred = Some(latest);
             return ControlFlow::Continue(());
         }
@@ -228,7 +216,7 @@ impl Worker {
         if self.netlink.link(link)?.is_none() {
             return Err(KernelError::NoLink(link.to_owned()));
         }
-        let addresses = self.desired.as_ref().and_then(|overlay| overlay.pods.get(link)).cloned().unwrap_or_default();
+        let addresses = self.desired.as_ref().and_then(|it| it.overlay.pods.get(link)).cloned().unwrap_or_default();
         let its_own = |route: &RejectedRoute| addresses.contains(&route.destination.addr());
         match applied.refused.iter().position(its_own) {
             Some(place) => Err(applied.refused.swap_remove(place).error.into()),
@@ -236,33 +224,20 @@ impl Worker {
         }
     }
 
-    /// The peer may already refuse unencrypted traffic, and readiness waits for the node's own addresses.
-    fn is_urgent(&self, latest: &Overlay) -> bool {
-        self.desired.as_ref().is_none_or(|before| {
-            latest.withdraws_vxlan_path_of(before)
-                || self.policy_routing.withdraws_native_route()
-                || (latest.own4, latest.own6) != (before.own4, before.own6)
-        })
-    }
-
     /// Applies a new desired state and charges the time to the CPU throttle.
-    fn apply(&mut self, desired: Arc<Overlay>) -> meshwork_sys::Result<Applied> {
+    fn apply(&mut self, desired: Desired) -> meshwork_sys::Result<Applied> {
         let started = Instant::now();
         (self.desired, self.deferred) = (Some(desired), None);
-        self.policy_routing.commit();
-        if let Some(isolation) = self.staged_isolation.take() {
-            self.filters.set_isolation(isolation);
-        }
         let outcome = self.apply_current();
         self.throttle.charge(started, Instant::now());
         outcome
     }
 
     fn apply_current(&mut self) -> meshwork_sys::Result<Applied> {
-        let Some(overlay) = self.desired.clone() else { return Ok(Applied::default()) };
+        let Some(Desired { overlay, features }) = self.desired.clone() else { return Ok(Applied::default()) };
         self.policy_routing.adopt(&mut self.netlink)?;
         // The guard comes first, so that no route ever exists without it.
-        let guarded = self.filters.reconcile(&overlay, &self.policy_routing)?;
+        let guarded = self.filters.reconcile(&overlay, &features)?;
         let mut outcome = self.reconcile(&overlay);
         for _ in 1..ATTEMPTS {
             match &outcome {
@@ -273,7 +248,7 @@ impl Worker {
             }
         }
         let mut reconciled = outcome?;
-        self.policy_routing.reconcile(&mut self.netlink, &overlay, &mut reconciled)?;
+        self.policy_routing.reconcile(&mut self.netlink, &overlay, &features, &mut reconciled)?;
         self.settings.clear();
         self.devices.clone_from(&reconciled.devices);
         let mut health = self.health();
@@ -350,7 +325,7 @@ impl Worker {
     fn read_counters(&mut self) {
         let counters = firewall_counters(guard::TABLE_NAME).unwrap_or_default();
         self.filters.record_counters(&counters);
-        self.policy_routing.native().inspect(|native| native.read_counters());
+        self.desired.as_ref().and_then(|it| it.features.native.as_ref()).inspect(|native| native.read_counters());
         let names = [guard::CLEAR_BLOCKED, guard::WRONG_SOURCE, guard::CLEAR_REFUSED, guard::HIDDEN];
         match names.map(|name| counters.get(name).copied()) {
             [Some(blocked), Some(wrong), Some(refused), Some(hidden)] => {
@@ -391,7 +366,8 @@ impl Worker {
             self.emit(KernelEvent::Refused(error.clone()));
         }
         // Routes and NAT rules depend on the node's own addresses.
-        let has_address = self.desired.as_ref().is_some_and(|overlay| overlay.own4.is_some() || overlay.own6.is_some());
+        let has_address =
+            self.desired.as_ref().is_some_and(|it| it.overlay.own4.is_some() || it.overlay.own6.is_some());
         health.usable = outcome.is_ok() && has_address;
         health.in_place = error.is_none();
         health.error = error;

@@ -332,10 +332,10 @@ impl NativeRouting {
         is_due
     }
 
-    /// Passes the desired kernel state to `apply`, unless native routing is off and has left nothing behind.
-    pub(crate) fn flush(&mut self, vxlan: &VxlanPeers, apply: impl FnOnce(NativeTraffic)) {
+    /// Saves the paths and returns the desired kernel state, which is `None` once native routing is off and has drained.
+    pub(crate) fn flush(&mut self, vxlan: &VxlanPeers) -> Option<NativeTraffic> {
         if !self.is_enabled() && !self.has_objects {
-            return;
+            return None;
         }
         let admissions = |is_blocked: bool| {
             let peers = self.peers.iter();
@@ -354,8 +354,8 @@ impl NativeRouting {
             feedback: self.feedback.clone(),
         };
         self.has_objects = traffic.has_peers();
-        apply(traffic);
         self.save();
+        (self.is_enabled() || self.has_objects).then_some(traffic)
     }
 
     fn save(&mut self) {

@@ -11,32 +11,29 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Range;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
-use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter, RouteMtu};
+use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteMtu};
 
 use super::{NativePath, NativeTraffic};
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::layout::NATIVE_TABLES;
 use crate::datapath::kernel::node_traffic::UNDERLAY_MASK;
 use crate::datapath::kernel::reconcile::Reconciled;
+use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
-
-/// Each table can hold routes to all peers. Local prefixes that would need a further one are not routed natively.
-const TABLES: Range<u32> = 6787..6791;
 
 /// The number of consecutive rule priorities in use.
 pub(in crate::datapath::kernel) const PRIORITIES: u32 = 3;
-
-const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
 
 /// Local prefixes, each with the table that it consults.
 type Sources = Vec<(IpNet, u32)>;
 
 /// Whether a previous process left native routes in use.
 pub(crate) fn is_in_use(netlink: &mut Netlink) -> Result<bool> {
-    let is_native = |rule: &FlowRule| matches!(rule.action, FlowAction::Lookup(table) if TABLES.contains(&table));
+    let is_native =
+        |rule: &FlowRule| matches!(rule.action, FlowAction::Lookup(table) if NATIVE_TABLES.contains(&table));
     Ok(netlink.flow_rules(ROUTE_PROTOCOL)?.iter().any(is_native))
 }
 
@@ -51,21 +48,19 @@ pub(in crate::datapath::kernel) fn reconcile(
     // A peer may send natively while this node's route to it is still the overlay.
     sysctls::loosen_underlay_filters()?;
     let (sources, mut tables) = assign_tables(&traffic.paths);
+    let devices = pass.clear;
     let mut remotes = BTreeMap::<_, Vec<IpAddr>>::new();
-    for table in TABLES {
-        let present = BTreeSet::from_iter(netlink.routes_in(table, OURS)?);
+    for number in NATIVE_TABLES {
+        let mut table = RouteTable::read(netlink, number, "native route", pass)?;
         let mut installed = BTreeSet::new();
-        for path in tables.remove(&table).unwrap_or_default() {
+        for path in tables.remove(&number).unwrap_or_default() {
             let exceptions = path.node_addresses.iter();
-            let exceptions = exceptions.map(|address| overlay.host_route(path.peer, *address, tun.index, pass.clear));
+            let exceptions = exceptions.map(|address| overlay.host_route(path.peer, *address, tun.index, devices));
             let native = path.destinations.iter().map(|prefix| route(path, *prefix, overlay.mtu));
             // A block of one address may be the node's own.
             let native = native.filter(|route| !is_node_address(path, route.destination));
             let routes: Vec<Route> = exceptions.chain(native).map(Route::canonical).collect();
-            let outcome = routes.iter().filter(|route| !present.contains(route)).try_for_each(|route| {
-                netlink.replace_route_in(table, route).map(|()| pass.changed.note("native route", route.destination))
-            });
-            match outcome {
+            match routes.iter().try_for_each(|route| table.install(route)) {
                 Ok(()) => {
                     installed.extend(routes.iter().map(|route| route.destination));
                     remotes.entry(path.peer).or_default().push(path.link.remote);
@@ -74,10 +69,7 @@ pub(in crate::datapath::kernel) fn reconcile(
                 Err(error) => tracing::debug!(%error, peer = %path.peer, "failed to install a native route"),
             }
         }
-        for route in present.iter().filter(|route| !installed.contains(&route.destination)) {
-            netlink.delete_route_in(table, route)?;
-            pass.changed.note("native route", route.destination);
-        }
+        table.delete_if(|route| !installed.contains(&route.destination))?;
     }
     traffic.feedback.lock().remotes = remotes;
     Ok(sources)
@@ -114,20 +106,12 @@ fn assign_tables(paths: &BTreeSet<NativePath>) -> (Sources, BTreeMap<u32, Vec<&N
         }
         let mut groups = Vec::from_iter(groups);
         groups.sort_by_key(|(indices, _)| Reverse(indices.len()));
-        for (table, (indices, prefixes)) in TABLES.zip(groups) {
+        for (table, (indices, prefixes)) in NATIVE_TABLES.into_iter().zip(groups) {
             sources.extend(IpNet::aggregate(&prefixes).into_iter().map(|prefix| (prefix, table)));
             tables.entry(table).or_default().extend(indices.iter().map(|index| paths[*index]));
         }
     }
     (sources, tables)
-}
-
-/// Deletes the routes.
-pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
-    for table in TABLES {
-        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
-    }
-    Ok(())
 }
 
 /// The rules, from priority `first`.

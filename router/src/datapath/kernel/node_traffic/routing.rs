@@ -11,23 +11,17 @@ use std::collections::BTreeSet;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
-use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
+use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route};
 
 use super::{FORMER_UNDERLAY_MARK, NodeTraffic, UNDERLAY_MASK, VRRP};
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
-use crate::datapath::kernel::underlay::has_ipv6;
+use crate::datapath::kernel::layout::{ENCRYPTION_TABLE, REPLY_TABLE};
+use crate::datapath::kernel::reconcile::Reconciled;
+use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
-
-/// Routes to the host addresses of all peers that take part.
-const REPLY_TABLE: u32 = 6783;
-/// Routes to those that are subject to node encryption.
-const ENCRYPTION_TABLE: u32 = 6784;
 
 /// The number of consecutive rule priorities in use.
 pub(in crate::datapath::kernel) const PRIORITIES: u32 = 4;
-
-const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
 
 /// Installs the routes for `traffic`, and adds the outcome to `pass`.
 pub(in crate::datapath::kernel) fn reconcile(
@@ -38,24 +32,14 @@ pub(in crate::datapath::kernel) fn reconcile(
 ) -> Result<()> {
     let Some(tun) = netlink.link(TUN_NAME)? else { return Ok(()) };
     sysctls::loosen_underlay_filters()?;
-    let (devices, has_ipv6) = (pass.clear, has_ipv6());
+    let devices = pass.clear;
     let route = |peer, address| overlay.host_route(peer, address, tun.index, devices);
     let replies: BTreeSet<_> = traffic.peer_addresses().map(|(peer, address)| route(peer, address)).collect();
     let encrypted = traffic.encrypted().map(|(peer, to, source)| Route { source: Some(source), ..route(peer, to) });
-    for (table, mut wanted) in [(REPLY_TABLE, replies), (ENCRYPTION_TABLE, encrypted.collect())] {
-        wanted.retain(|route| has_ipv6 || route.destination.addr().is_ipv4());
-        let present = BTreeSet::from_iter(netlink.routes_in(table, OURS)?);
-        for route in wanted.difference(&present) {
-            match netlink.replace_route_in(table, route) {
-                Ok(()) => pass.changed.note("route to node", route.destination),
-                Err(error) => pass.refused.push(RejectedRoute { destination: route.destination, error }),
-            }
-        }
-        let destinations: BTreeSet<_> = wanted.iter().map(|route| route.destination).collect();
-        for route in present.iter().filter(|route| traffic.is_complete && !destinations.contains(&route.destination)) {
-            netlink.delete_route_in(table, route)?;
-            pass.changed.note("route to node", route.destination);
-        }
+    for (number, wanted) in [(REPLY_TABLE, replies), (ENCRYPTION_TABLE, encrypted.collect())] {
+        let mut table = RouteTable::read(netlink, number, "route to node", pass)?;
+        let destinations: BTreeSet<_> = table.install_all(wanted).iter().map(|route| route.destination).collect();
+        table.delete_if(|route| traffic.is_complete && !destinations.contains(&route.destination))?;
     }
     Ok(())
 }
@@ -67,14 +51,6 @@ pub(in crate::datapath::kernel) fn widen_inherited_rules(netlink: &mut Netlink) 
         widened.without_mark = UNDERLAY_MASK;
         netlink.add_flow_rule(&widened)?;
         netlink.delete_flow_rule(former)?;
-    }
-    Ok(())
-}
-
-/// Deletes the routes.
-pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
-    for table in [REPLY_TABLE, ENCRYPTION_TABLE] {
-        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
     }
     Ok(())
 }

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
 use crate::config::{ExemptPort, OutsideAccess};
-use crate::datapath::kernel::desired::{self, Overlay};
-use crate::datapath::kernel::isolation::{IsolatedPool, Isolation};
+use crate::datapath::kernel::desired::{self, Features, Overlay};
+use crate::datapath::kernel::isolation::IsolatedPool;
 use crate::datapath::kernel::native::{Admission, Feedback, Link, NativeTraffic};
 use crate::datapath::kernel::node_traffic::NodeTraffic;
 use crate::datapath::kernel::perimeter::Perimeter;
@@ -17,15 +18,6 @@ use crate::datapath::kernel::subnet_traffic::{Exits, MeshPorts, SubnetTraffic};
 use crate::datapath::kernel::vxlan::VxlanConfig;
 
 const PEER: PeerId = PeerId([1; 16]);
-
-#[derive(Default)]
-struct Features {
-    nodes: Option<NodeTraffic>,
-    subnets: Option<SubnetTraffic>,
-    native: Option<NativeTraffic>,
-    isolation: Isolation,
-    tcp_listener: Option<std::net::SocketAddr>,
-}
 
 struct Node {
     overlay: Overlay,
@@ -74,12 +66,14 @@ fn vxlan(node: &mut Node) {
 fn host_addresses(node: &mut Node) {
     let own: Vec<_> = list("192.0.2.1 2001:db8::1");
     let peers = BTreeMap::from([(PEER, HostRecord { addresses: list("192.0.2.2 2001:db8::2"), encrypts: true })]);
-    node.features.nodes = Some(NodeTraffic { sources: own.clone(), own, peers, exempt_ports: None, is_complete: true });
+    node.features.nodes =
+        Some(Arc::new(NodeTraffic { sources: own.clone(), own, peers, exempt_ports: None, is_complete: true }));
 }
 
 fn node_encryption(node: &mut Node) {
     host_addresses(node);
-    node.features.nodes.as_mut().unwrap().exempt_ports = Some(vec![ExemptPort { protocol: 6, number: 6443 }]);
+    let nodes = node.features.nodes.as_mut().and_then(Arc::get_mut).unwrap();
+    nodes.exempt_ports = Some(vec![ExemptPort { protocol: 6, number: 6443 }]);
 }
 
 fn perimeter(Node { perimeter, .. }: &mut Node) {
@@ -101,18 +95,19 @@ fn bgp(node: &mut Node) {
 fn subnet_routes(node: &mut Node) {
     let configured: Vec<_> = list("172.17.0.0/16 fd17::/64");
     node.features.tcp_listener = Some(one("0.0.0.0:6783"));
-    node.features.subnets = Some(SubnetTraffic {
+    node.features.subnets = Some(Arc::new(SubnetTraffic {
         accepted: list("172.16.0.0/16 fd16::/64"),
         exits: Exits { guarded: configured.clone(), permitted: [("eth1".to_owned(), configured.clone())].into() },
         configured,
         ports: MeshPorts { listen: 6783, spread: vec![40001, 40002] },
         ..SubnetTraffic::default()
-    });
+    }));
 }
 
 fn isolated_pools(node: &mut Node) {
     let (links, unlinked, members) = (list("mw0123456789a"), list("10.32.0.7"), list("10.32.0.0/28"));
-    node.features.isolation.pools.insert(7, IsolatedPool { name: "blue".to_owned(), links, unlinked, members });
+    let pools = &mut Arc::make_mut(&mut node.features.isolation).pools;
+    pools.insert(7, IsolatedPool { name: "blue".to_owned(), links, unlinked, members });
 }
 
 fn native_routing(node: &mut Node) {
@@ -120,7 +115,7 @@ fn native_routing(node: &mut Node) {
         links: vec![Link { remote: one(remote), interface, gateway: one(remote), inputs: vec![interface], mac }],
         prefixes: list(prefixes),
     };
-    node.features.native = Some(NativeTraffic {
+    node.features.native = Some(Arc::new(NativeTraffic {
         admissions: vec![
             peer("192.0.2.2", 2, Some([4; 6]), "10.40.0.0/16"),
             peer("198.51.100.2", 2, None, "10.41.0.0/16"),
@@ -130,7 +125,7 @@ fn native_routing(node: &mut Node) {
         paths: BTreeSet::new(),
         log_group: Some(83),
         feedback: Feedback::default(),
-    });
+    }));
 }
 
 /// The commands that declare objects, sorted by object, and then each chain's rules as the kernel would order them.
@@ -138,16 +133,7 @@ fn listing(enabled: impl IntoIterator<Item = Enable>) -> Vec<String> {
     let mut node =
         Node { overlay: desired::tests::overlay(), features: Features::default(), perimeter: Perimeter::default() };
     enabled.into_iter().for_each(|enable| enable(&mut node));
-    let Features { nodes, subnets, native, isolation, tcp_listener } = &node.features;
-    let script = crate::datapath::kernel::filters::compose(
-        &node.overlay,
-        &node.perimeter,
-        nodes.as_ref(),
-        subnets.as_ref(),
-        native.as_ref(),
-        isolation,
-        *tcp_listener,
-    );
+    let script = crate::datapath::kernel::filters::compose(&node.overlay, &node.features, &node.perimeter);
     let (mut objects, mut chains): (BTreeMap<_, Vec<String>>, BTreeMap<_, Vec<String>>) = Default::default();
     for line in script.lines().skip(1) {
         let words: Vec<&str> = line.split_whitespace().collect();

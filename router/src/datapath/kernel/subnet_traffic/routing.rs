@@ -10,25 +10,19 @@ use std::collections::BTreeSet;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
-use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteFilter};
+use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route};
 
 use super::{BYPASS_MARK, BYPASS_MASK, SubnetTraffic};
 use crate::datapath::kernel::desired::{Overlay, fallback_route};
-use crate::datapath::kernel::reconcile::{Reconciled, RejectedRoute};
+use crate::datapath::kernel::layout::{ACCEPTED_TABLE, RETURN_TABLE};
+use crate::datapath::kernel::reconcile::Reconciled;
+use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::services::UDP;
-use crate::datapath::kernel::underlay::has_ipv6;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};
 use crate::datapath::prefixes::subtract_all;
 
-/// Routes to the accepted ranges.
-const ACCEPTED_TABLE: u32 = 6785;
-/// Routes that lead an advertised network's packets to remote pods through the tunnel instead of VXLAN.
-const RETURN_TABLE: u32 = 6786;
-
 /// The number of consecutive rule priorities in use.
 pub(in crate::datapath::kernel) const PRIORITIES: u32 = 3;
-
-const OURS: RouteFilter = RouteFilter { protocol: Some(ROUTE_PROTOCOL) };
 
 /// Installs the routes for `traffic`, and adds the outcome to `pass`.
 pub(in crate::datapath::kernel) fn reconcile(
@@ -44,29 +38,11 @@ pub(in crate::datapath::kernel) fn reconcile(
         // The interface may have just been deleted. The next pass tries again.
         tracing::debug!(%error, "failed to set src_valid_mark");
     }
-    let has_ipv6 = has_ipv6();
-    for (table, mut wanted) in tables(overlay, traffic, tun.index) {
-        wanted.retain(|route| has_ipv6 || route.destination.addr().is_ipv4());
-        let present = BTreeSet::from_iter(netlink.routes_in(table, OURS)?);
-        for route in wanted.difference(&present) {
-            match netlink.replace_route_in(table, route) {
-                Ok(()) => pass.changed.note("subnet route", route.destination),
-                Err(error) => pass.refused.push(RejectedRoute { destination: route.destination, error }),
-            }
-        }
-        let replaced: BTreeSet<_> = wanted.iter().map(|route| (route.destination, route.metric)).collect();
-        for route in present.iter().filter(|route| !replaced.contains(&(route.destination, route.metric))) {
-            netlink.delete_route_in(table, route)?;
-            pass.changed.note("subnet route", route.destination);
-        }
-    }
-    Ok(())
-}
-
-/// Deletes the routes.
-pub(in crate::datapath::kernel) fn purge(netlink: &mut Netlink) -> Result<()> {
-    for table in [ACCEPTED_TABLE, RETURN_TABLE] {
-        netlink.routes_in(table, OURS)?.iter().try_for_each(|route| netlink.delete_route_in(table, route))?;
+    let key = |route: &Route| (route.destination, route.metric);
+    for (number, wanted) in tables(overlay, traffic, tun.index) {
+        let mut table = RouteTable::read(netlink, number, "subnet route", pass)?;
+        let replaced: BTreeSet<_> = table.install_all(wanted).iter().map(key).collect();
+        table.delete_if(|route| !replaced.contains(&key(route)))?;
     }
     Ok(())
 }
