@@ -5,11 +5,13 @@
 use ipnet::IpNet;
 use meshwork_sys::netlink::{Batch, Family, ValueType};
 
+use crate::datapath::kernel::PROXY_TABLE;
 use crate::datapath::kernel::balancer::{
     self, AFFINITY_TIMEOUTS, CLUSTER_IPS, Class, FAMILIES, HAIRPIN, HEALTH_PORTS, REFUSE, SOURCE_RANGES, Scope, Script,
     named,
 };
-use crate::datapath::kernel::{HEALTH_CHECK_MARK, POD_LINK_PREFIX, PROXY_TABLE, SERVICE_MARK};
+use crate::datapath::kernel::layout::{HEALTH_CHECK_MARK, PROXY_CHAINS, SERVICE_MARK};
+use crate::datapath::kernel::ruleset::{Action, PODS};
 
 /// Drops connections that a `Local` traffic policy leaves without a backend, so that the client retries.
 pub(crate) const NO_LOCAL_ENDPOINTS: &str = "no_local_endpoints";
@@ -23,22 +25,12 @@ pub(super) const SCOPES: [Scope; 2] = [Scope::Cluster, Scope::Local];
 /// Clients per affinity map. Further clients are balanced without affinity.
 pub(super) const MAX_AFFINITY_ENTRIES: i32 = 262_144;
 
-/// DNAT precedes that of kube-proxy's leftover rules. The first source NAT ends a hook, so `translated` precedes all of
-/// them. `source_nat` follows the guard's `keep_source`.
-const BASE_CHAINS: [(&str, &str); 5] = [
-    (PREROUTING, "nat hook prerouting priority -101"),
-    ("output", "nat hook output priority -101"),
-    ("delivered", "nat hook input priority 80"),
-    ("translated", "nat hook postrouting priority 80"),
-    ("source_nat", "nat hook postrouting priority 99"),
-];
-
 pub(super) const PREROUTING: &str = "prerouting";
 const REMEMBER: &str = "remember";
 
 pub(super) fn script(pod_ranges: [IpNet; 2], service_ranges: &[IpNet]) -> String {
     let mut script = Script::new(PROXY_TABLE, &SCOPES);
-    BASE_CHAINS.iter().for_each(|(chain, hook)| script.base_chain(chain, hook));
+    PROXY_CHAINS.into_iter().for_each(|chain| script.base_chain(chain));
     for chain in [NO_LOCAL_ENDPOINTS, UNALLOCATED] {
         script.chain(chain);
         script.rule(chain, format_args!("drop"));
@@ -47,24 +39,24 @@ pub(super) fn script(pod_ranges: [IpNet; 2], service_ranges: &[IpNet]) -> String
     script.set(HEALTH_PORTS, format_args!("type inet_proto . inet_service;"));
 
     for chain in ["delivered", "translated"] {
-        script.rule(chain, format_args!("ct mark & {SERVICE_MARK:#x} != 0 goto {REMEMBER}"));
+        script.rule(chain, format_args!("{SERVICE_MARK} != 0 goto {REMEMBER}"));
     }
     for range in service_ranges {
         let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
         script.rule("translated", format_args!("{ip} daddr {range} oifname != \"lo\" goto {UNALLOCATED}"));
     }
 
-    script.rule("source_nat", format_args!("ct mark & {SERVICE_MARK:#x} == 0 accept"));
+    script.rule("source_nat", format_args!("{SERVICE_MARK} == 0 accept"));
     script.rule("source_nat", format_args!("oifname \"lo\" accept"));
     for ((family, ip, number), pods) in FAMILIES.into_iter().zip(pod_ranges) {
         declare(&mut script, family, number);
         translate(&mut script, family, ip, pods);
     }
     // Last, so that a Service with one of these port numbers cannot open the host firewall for its endpoints.
-    let mark = format!("ct mark set ct mark | {HEALTH_CHECK_MARK:#x}");
+    let mark = Action::SetMark(HEALTH_CHECK_MARK);
     script.rule(PREROUTING, format_args!("meta l4proto . th dport @{HEALTH_PORTS} {mark}"));
     // Replies to a pod of this node return here anyway. Those to other clients might take another path.
-    script.rule("source_nat", format_args!("iifname != \"{POD_LINK_PREFIX}*\" masquerade fully-random"));
+    script.rule("source_nat", format_args!("iifname != {PODS} masquerade fully-random"));
     script.finish()
 }
 
@@ -89,11 +81,11 @@ fn translate(script: &mut Script, family: Family, ip: &str, pods: IpNet) {
         script.rule(chain, format_args!("{ip} daddr @{} goto {REFUSE}", named(CLUSTER_IPS, family)));
     }
     // With node encryption, the pods of other nodes arrive with their own addresses.
-    let is_external = format!("meta iif != 0 iifname != \"{POD_LINK_PREFIX}*\" {ip} saddr != {pods}");
+    let is_external = format!("meta iif != 0 iifname != {PODS} {ip} saddr != {pods}");
     let local = Class::ExternalLocal.set(family);
     script.rule(&service, format_args!("jump {}", named(SOURCE_RANGES, family)));
     script.rule(&service, format_args!("{frontend} @{} goto {REFUSE}", Class::WithoutEndpoints.set(family)));
-    script.rule(&service, format_args!("ct mark set ct mark | {SERVICE_MARK:#x}"));
+    script.rule(&service, format_args!("{}", Action::SetMark(SERVICE_MARK)));
     script.rule(&service, format_args!("{is_external} {frontend} @{local} goto {external}"));
     for (chain, scope) in [(&service, Scope::Cluster), (&external, Scope::Local)] {
         script.rule(chain, format_args!("jump {}", scope.chain(family)));

@@ -14,6 +14,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use meshwork_sys::netlink::{Batch, Element, Family, Field, Statement, Tuple, ValueType};
 
+use super::ruleset::Chain;
 use crate::services::Frontend;
 
 /// IP protocol numbers.
@@ -292,9 +293,10 @@ impl Script {
     }
 
     /// Like [`Self::chain`], with a type, a hook and a priority.
-    pub(crate) fn base_chain(&mut self, name: &str, hook: &str) {
-        self.command("add chain", name, format_args!("{{ type {hook}; policy accept; }}"));
-        self.command("flush chain", name, format_args!(""));
+    pub(crate) fn base_chain(&mut self, chain: Chain<'_>) {
+        let hook = chain.hook().unwrap_or_default();
+        self.command("add chain", chain.name, format_args!("{{ {hook} policy accept; }}"));
+        self.command("flush chain", chain.name, format_args!(""));
     }
 
     /// Declares a chain for [`Item::Rule`]s.

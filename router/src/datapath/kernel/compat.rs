@@ -10,6 +10,12 @@ use super::desired::{Desired, Overlay};
 use super::driver::{KernelDriver, KernelError, KernelEvent};
 use super::perimeter::Perimeter;
 
+/// The nft script that installs or updates the table, without the rules of optional features.
+#[must_use]
+pub fn script(overlay: &Overlay) -> String {
+    super::guard::ruleset(overlay).script()
+}
+
 impl KernelDriver {
     /// Starts the threads in the caller's network namespace. `held` lists the previous process's DNS addresses on `lo`.
     ///

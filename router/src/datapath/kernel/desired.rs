@@ -21,6 +21,7 @@ use super::native::NativeTraffic;
 use super::nexthop_ids::{self, PeerNexthops};
 use super::node_traffic::NodeTraffic;
 use super::probe::ProbeAddresses;
+use super::ruleset::Ip;
 use super::subnet_traffic::SubnetTraffic;
 use super::vxlan::{VxlanConfig, VxlanDevices, VxlanPeer};
 use super::{ROUTE_PROTOCOL, host_prefix};
@@ -136,10 +137,11 @@ impl Overlay {
     }
 
     fn own(&self, prefix: IpNet) -> Option<IpAddr> {
-        match prefix {
-            IpNet::V4(_) => self.own4.map(IpAddr::from),
-            IpNet::V6(_) => self.own6.map(IpAddr::from),
-        }
+        self.own_address(Ip::of(prefix))
+    }
+
+    pub(super) fn own_address(&self, ip: Ip) -> Option<IpAddr> {
+        if ip == Ip::V4 { self.own4.map(IpAddr::from) } else { self.own6.map(IpAddr::from) }
     }
 
     /// Computes routes and nexthops from the interface indices of the TUN, the pod links and the VXLAN devices.

@@ -12,7 +12,7 @@ use super::host_firewall::HostFirewall;
 use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
-use super::{guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
+use super::{announced, guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
 
 /// Packets dropped by the [`Perimeter`], by reason.
 pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
@@ -117,19 +117,19 @@ impl Filters {
     }
 }
 
-/// The script for the table `inet meshwork`. Some features insert at the front of chains, so the order of calls decides precedence.
+/// The script for the table `inet meshwork`.
 pub(super) fn compose(overlay: &Overlay, features: &Features, perimeter: &Perimeter) -> String {
-    let (nodes, subnets, native) = (features.nodes.as_deref(), features.subnets.as_deref(), features.native.as_deref());
-    let (isolation, tcp_listener) = (&features.isolation, features.tcp_listener);
-    let mut script = guard::script(overlay);
-    node_traffic::firewall::append(&mut script, overlay, nodes);
-    perimeter.append(&mut script, overlay);
-    subnet_traffic::firewall::append(&mut script, overlay, subnets, nodes.is_some(), tcp_listener);
-    isolation::append(&mut script, overlay, isolation);
-    if !perimeter.migrating_from.is_empty() {
-        migration::append(&mut script, overlay, &perimeter.migrating_from, nodes.is_some());
+    let (mut rules, has_nodes) = (guard::ruleset(overlay), features.nodes.is_some());
+    node_traffic::firewall::add_rules(&mut rules, overlay, features.nodes.as_deref());
+    perimeter.add_rules(&mut rules, overlay);
+    if let Some(access) = &perimeter.announced {
+        announced::add_rules(&mut rules, overlay, access);
     }
-    proxy_source::append(&mut script, overlay, perimeter.has_service_proxy);
-    native::firewall::append(&mut script, overlay, native, nodes.is_some() || subnets.is_some());
-    script
+    subnet_traffic::firewall::add_rules(&mut rules, overlay, features);
+    isolation::add_rules(&mut rules, overlay, &features.isolation);
+    migration::add_rules(&mut rules, overlay, &perimeter.migrating_from, has_nodes);
+    proxy_source::add_rules(&mut rules, overlay, perimeter.has_service_proxy);
+    let has_dnat = has_nodes || features.subnets.is_some();
+    native::firewall::add_rules(&mut rules, overlay, features.native.as_deref(), has_dnat);
+    rules.script()
 }

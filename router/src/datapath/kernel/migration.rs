@@ -5,42 +5,45 @@
 
 use ipnet::IpNet;
 
-use super::POD_LINK_PREFIX;
 use super::desired::Overlay;
-use super::guard::{FAMILIES, KEEP_SOURCE, OverlayDevices, VXLAN_INNER, insert, rule};
-use super::node_traffic::firewall::INBOUND;
-use super::perimeter::{FROM_OUTSIDE, TRANSIT};
+use super::guard::OverlayDevices;
+use super::layout::{FromOutside, KeepSource, NodeInbound, Sources, Transit, VxlanInner};
+use super::ruleset::Action::{Accept, IdentitySnat};
+use super::ruleset::{FAMILIES, PODS, Ruleset};
 
-/// Continues the guard script in the same transaction, after the perimeter's rules.
-pub(super) fn append(script: &mut String, overlay: &Overlay, ranges: &[IpNet], has_node_traffic: bool) {
-    let arriving = OverlayDevices::new(overlay.clear.is_some()).except("iifname");
-    for (ip, family, of_family) in FAMILIES {
-        for old in ranges.iter().filter(|range| of_family(&range.addr())) {
+pub(super) fn add_rules(rules: &mut Ruleset, overlay: &Overlay, ranges: &[IpNet], has_node_traffic: bool) {
+    let arriving = OverlayDevices::of(overlay).except("iifname");
+    let ranges = FAMILIES.map(|(ip, family)| {
+        ip.select(ranges).into_iter().map(move |old| {
             let to_old = format!("{ip} saddr @overlay{family} {ip} daddr {old}");
-            let from_old = format!("{ip} saddr {old} {ip} daddr @overlay{family}");
-            insert(script, "sources", &format!("{arriving} {to_old} accept"));
-            insert(script, FROM_OUTSIDE, &format!("{from_old} accept"));
-            for field in ["saddr", "daddr"] {
-                insert(script, TRANSIT, &format!("{ip} {field} {old} accept"));
-            }
-            if has_node_traffic {
-                // Otherwise the client would count as a node, whose replies must stay in the overlay.
-                insert(script, INBOUND, &format!("{from_old} accept"));
-            }
-            if overlay.clear.is_some() {
-                let to_pod = format!("{ip} daddr @local{family} fib daddr type unicast");
-                insert(script, VXLAN_INNER, &format!("{ip} saddr {old} {to_pod} accept"));
-            }
-            // The identity mapping pre-empts our masquerading, the other network's and kube-proxy's. After DNAT it is
-            // safe only on the client's node, which the reply passes in any case.
-            for kept in [
-                format!("{to_old} ct status & dnat == 0"),
-                format!("{from_old} ct status & dnat == 0"),
-                format!("{to_old} iifname \"{POD_LINK_PREFIX}*\""),
-                format!("{from_old} meta iifkind \"bridge\" ct original {ip} daddr != {old}"),
-            ] {
-                rule(script, KEEP_SOURCE, &format!("{kept} snat {ip} to {ip} saddr"));
-            }
+            (ip, family, old, to_old, format!("{ip} saddr {old} {ip} daddr @overlay{family}"))
+        })
+    });
+    let ranges = Vec::from_iter(ranges.into_iter().flatten());
+    for (ip, family, old, to_old, from_old) in ranges.iter().rev() {
+        rules.add(Sources::OldNetwork, format!("{arriving} {to_old}"), Accept);
+        rules.add(FromOutside::OldNetwork, from_old, Accept);
+        rules.add(Transit::OldNetwork, format!("{ip} daddr {old}"), Accept);
+        rules.add(Transit::OldNetwork, format!("{ip} saddr {old}"), Accept);
+        if has_node_traffic {
+            // Otherwise the client would count as a node, whose replies must stay in the overlay.
+            rules.add(NodeInbound::OldNetwork, from_old, Accept);
+        }
+        if overlay.clear.is_some() {
+            let to_pod = format!("{ip} daddr @local{family} fib daddr type unicast");
+            rules.add(VxlanInner::OldNetwork, format!("{ip} saddr {old} {to_pod}"), Accept);
+        }
+    }
+    for (ip, _, old, to_old, from_old) in ranges {
+        // The identity mapping pre-empts our masquerading, the other network's and kube-proxy's. After DNAT it is
+        // safe only on the client's node, which the reply passes in any case.
+        for kept in [
+            format!("{to_old} ct status & dnat == 0"),
+            format!("{from_old} ct status & dnat == 0"),
+            format!("{to_old} iifname {PODS}"),
+            format!("{from_old} meta iifkind \"bridge\" ct original {ip} daddr != {old}"),
+        ] {
+            rules.add(KeepSource::OldNetwork, &kept, IdentitySnat(ip));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! [`vxlan`] covers the VXLAN devices. [`reconcile`] applies the difference, on a thread that [`driver`] owns. Our
 //! objects are recognised by name (`meshwork0`, `meshwork-vx`, `meshwork-vx6`, `mw` plus 11 hex digits, `inet
 //! meshwork`, `inet meshwork-services`) or by routing protocol 83. Only [`host_firewall`] adds to objects of other
-//! software.
+//! software. [`layout`] declares the chains, the order of their rules, the marks and the routing tables.
 //!
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
@@ -37,8 +37,7 @@ pub mod purge;
 mod reconcile;
 mod route_table;
 mod rules;
-#[cfg(test)]
-mod ruleset;
+pub(crate) mod ruleset;
 pub(crate) mod service_flows;
 pub mod services;
 pub(crate) mod subnet_traffic;
@@ -70,10 +69,6 @@ pub const POD_LINK_PREFIX: &str = "mw";
 
 /// The `inet` table of the service proxy.
 pub(crate) const PROXY_TABLE: &str = "meshwork-proxy";
-
-/// Connection mark bits by which the host firewall recognises the service proxy's translated connections and health checks.
-pub(crate) const SERVICE_MARK: u32 = 0x2000;
-pub(crate) const HEALTH_CHECK_MARK: u32 = 0x4000;
 
 /// Prefix of the temporary devices through which a trace injects packets; 5 hex digits follow.
 pub(crate) const TRACE_LINK_PREFIX: &str = "meshwork-t";

@@ -1,8 +1,4 @@
 //! Rules of the table `inet meshwork` for traffic between the overlay and the host's other networks.
-//!
-//! - `from_outside` keeps machines without the mesh secret from reaching pods through this node.
-//! - `to_outside` drops pod packets that escaped masquerading.
-//! - `transit` keeps the host from becoming a router just because `meshd` enabled IP forwarding.
 
 use std::path::PathBuf;
 
@@ -10,7 +6,10 @@ use ipnet::IpNet;
 use meshwork_sys::{boot, sysctl};
 
 use super::desired::Overlay;
-use super::guard::{OverlayDevices, TABLE, element, families, line, rule};
+use super::guard::OverlayDevices;
+use super::layout::{FromOutside, Guard, TO_OUTSIDE, Transit};
+use super::ruleset::Action::{Accept, Deny, Goto};
+use super::ruleset::{FAMILIES, Ruleset};
 use crate::config::{HostForwarding, HostSettings, OutsideAccess};
 use crate::runtime_files;
 
@@ -19,10 +18,6 @@ pub(super) const COUNTERS: [&str; 3] = [OUTSIDE_SOURCE, CONNTRACK_INVALID, UNREL
 pub(super) const OUTSIDE_SOURCE: &str = "outside_source";
 const CONNTRACK_INVALID: &str = "conntrack_invalid";
 const UNRELATED_TRANSIT: &str = "unrelated_transit";
-
-pub(super) const FROM_OUTSIDE: &str = "from_outside";
-const TO_OUTSIDE: &str = "to_outside";
-pub(super) const TRANSIT: &str = "transit";
 
 /// The forwarding sysctl of each family, with the family's name in nftables.
 const FORWARDING: [(&str, &str); 2] = [("net.ipv4.ip_forward", "ipv4"), ("net.ipv6.conf.all.forwarding", "ipv6")];
@@ -83,62 +78,49 @@ impl Perimeter {
         }
     }
 
-    /// Continues [`super::guard::script`] in the same transaction.
-    pub(super) fn append(&self, script: &mut String, overlay: &Overlay) {
-        for counter in COUNTERS {
-            line(script, &format!("add counter {TABLE} {counter}"));
-        }
-        for (chain, hook) in
-            [(FROM_OUTSIDE, " { type filter hook forward priority -20; }"), (TO_OUTSIDE, ""), (TRANSIT, "")]
-        {
-            line(script, &format!("add chain {TABLE} {chain}{hook}\nflush chain {TABLE} {chain}"));
-        }
-        let devices = OverlayDevices::new(overlay.clear.is_some());
-        self.filter_inbound(script, overlay, &devices);
-        self.filter_outbound(script, &devices);
-        if let Some(access) = &self.announced {
-            super::announced::append(script, overlay, access);
-        }
+    pub(super) fn add_rules(&self, rules: &mut Ruleset, overlay: &Overlay) {
+        COUNTERS.into_iter().for_each(|name| rules.counter(name));
+        [FromOutside::CHAIN, TO_OUTSIDE, Transit::CHAIN].into_iter().for_each(|chain| rules.chain(chain));
+        let devices = OverlayDevices::of(overlay);
+        self.filter_inbound(rules, overlay, &devices);
+        self.filter_outbound(rules, &devices);
     }
 
-    fn filter_inbound(&self, script: &mut String, overlay: &Overlay, devices: &OverlayDevices) {
-        devices.pass(script, FROM_OUTSIDE, "iifname");
+    fn filter_inbound(&self, rules: &mut Ruleset, overlay: &Overlay, devices: &OverlayDevices) {
+        devices.pass(rules, FromOutside::Perimeter, "iifname");
         // By direction rather than by state, so that withdrawing a permission also ends open connections.
         for allowed in ["ct direction reply", "ct state related", "ct status dnat"] {
-            rule(script, FROM_OUTSIDE, &format!("{allowed} accept"));
+            rules.add(FromOutside::Perimeter, allowed, Accept);
         }
-        for ((source, family, of_family), (destination, ..)) in families("saddr").into_iter().zip(families("daddr")) {
+        for (ip, family) in FAMILIES {
             let set = format!("allowed_sources{family}");
-            line(script, &format!("add set {TABLE} {set} {{ type ipv{family}_addr; flags interval; }}"));
-            line(script, &format!("flush set {TABLE} {set}"));
-            let sources = self.allowed_sources.iter().filter(|prefix| of_family(&prefix.addr()));
-            element(script, &set, &sources.map(ToString::to_string).collect::<Vec<_>>());
+            rules.set(&set, &format!("type ipv{family}_addr; flags interval;"), true);
+            rules.elements(&set, ip.select(&self.allowed_sources));
             if !overlay.exposed {
-                let outsider = format!("{source} != @unlinked{family} {source} != @{set}");
-                let drop = format!("counter name {OUTSIDE_SOURCE} drop");
-                rule(script, FROM_OUTSIDE, &format!("{destination} @overlay{family} {outsider} {drop}"));
+                let outsider = format!("{ip} saddr != @unlinked{family} {ip} saddr != @{set}");
+                let to_pod = format!("{ip} daddr @overlay{family} {outsider}");
+                rules.add(FromOutside::Perimeter, to_pod, Deny(OUTSIDE_SOURCE));
             }
         }
     }
 
     /// Runs in postrouting after source NAT, for packets that leave through an interface that is not ours.
-    fn filter_outbound(&self, script: &mut String, devices: &OverlayDevices) {
-        rule(script, "guard", &format!("ct state != established goto {TO_OUTSIDE}"));
-        for ((source, family, _), (destination, ..)) in families("saddr").into_iter().zip(families("daddr")) {
-            rule(script, TO_OUTSIDE, &format!("{destination} @unlinked{family} accept"));
-            rule(script, TO_OUTSIDE, &format!("{source} @unmasqueraded{family} accept"));
+    fn filter_outbound(&self, rules: &mut Ruleset, devices: &OverlayDevices) {
+        rules.add(Guard::Perimeter, "ct state != established", Goto(TO_OUTSIDE));
+        for (ip, family) in FAMILIES {
+            rules.add(TO_OUTSIDE, format!("{ip} daddr @unlinked{family}"), Accept);
+            rules.add(TO_OUTSIDE, format!("{ip} saddr @unmasqueraded{family}"), Accept);
             // NAT skips packets that belong to no connection.
-            let drop = format!("counter name {CONNTRACK_INVALID} drop");
-            rule(script, TO_OUTSIDE, &format!("{source} @overlay{family} ct state invalid {drop}"));
+            rules.add(TO_OUTSIDE, format!("{ip} saddr @overlay{family} ct state invalid"), Deny(CONNTRACK_INVALID));
         }
         if !self.restrict_transit || !self.enabled_by_us.contains(&true) {
             return;
         }
         for ((_, family), _) in FORWARDING.into_iter().zip(self.enabled_by_us).filter(|(_, by_us)| *by_us) {
             // Bridged packets and most local ones have no input interface here.
-            rule(script, TO_OUTSIDE, &format!("meta nfproto {family} meta iif != 0 goto {TRANSIT}"));
+            rules.add(TO_OUTSIDE, format!("meta nfproto {family} meta iif != 0"), Goto(Transit::CHAIN));
         }
-        devices.pass(script, TRANSIT, "iifname");
+        devices.pass(rules, Transit::Perimeter, "iifname");
         // NAT shows that Docker, libvirt, a VPN server or the operator set this traffic up on purpose. The other
         // matches are the host's own packets that do have an input interface, such as tunnelled ones and NDP.
         for allowed in [
@@ -149,8 +131,8 @@ impl Perimeter {
             "fib saddr type local",
             "fib daddr type { broadcast, multicast }",
         ] {
-            rule(script, TRANSIT, &format!("{allowed} accept"));
+            rules.add(Transit::Perimeter, allowed, Accept);
         }
-        rule(script, TRANSIT, &format!("counter name {UNRELATED_TRANSIT} drop"));
+        rules.add(Transit::Perimeter, "", Deny(UNRELATED_TRANSIT));
     }
 }

@@ -10,15 +10,13 @@ use meshwork_sys::netlink::{Interlock, TableFamily, firewall_table};
 use meshwork_sys::{Result, nft};
 
 use super::POD_LINK_PREFIX;
-use super::guard::{TABLE, line};
+use super::layout::{INTERLOCK_PRIORITY, PLACEHOLDER_PRIORITY};
+use super::ruleset::{PODS, TABLE};
 
 /// The table of `mesh-npc`. Its forward chain has priority 0.
 pub(crate) const POLICY_TABLE: &str = "meshwork-npc";
 
 const PLACEHOLDER_CHAIN: &str = "awaiting_controller";
-
-/// After the policy chain, and apart from the interlock that `mesh-npc` holds for its own table.
-const PRIORITY: i32 = 1001;
 
 #[derive(Default)]
 pub(super) struct PolicyInterlock {
@@ -55,7 +53,7 @@ impl PolicyInterlock {
                 ensure_policy_table()?;
             }
             // The script does not create the table, so it fails if another flush has undone the steps before it.
-            apply(&Interlock::attest_script(TABLE, PRIORITY, POD_LINK_PREFIX))?;
+            apply(&Interlock::attest_script(TABLE, INTERLOCK_PRIORITY, POD_LINK_PREFIX))?;
             if self.table.is_none() {
                 self.table = install();
             }
@@ -78,7 +76,7 @@ fn install() -> Option<Interlock> {
              between a flush and the repair; use Linux 5.12 or later"
         );
     };
-    Interlock::install("meshwork-interlock", PRIORITY, POD_LINK_PREFIX).inspect_err(unsupported).ok()
+    Interlock::install("meshwork-interlock", INTERLOCK_PRIORITY, POD_LINK_PREFIX).inspect_err(unsupported).ok()
 }
 
 fn has_policy_table() -> Result<bool> {
@@ -91,16 +89,15 @@ fn ensure_policy_table() -> Result<()> {
     }
     let mut script = format!("create table inet {POLICY_TABLE}\n");
     for (suffix, hook) in [("", "forward"), ("_input", "input"), ("_ipvs", "postrouting")] {
-        // Ahead of the chain that replaces it, so that a packet in flight during the replacement meets one of the two.
         let chain = format!("inet {POLICY_TABLE} {PLACEHOLDER_CHAIN}{suffix}");
-        line(&mut script, &format!("add chain {chain} {{ type filter hook {hook} priority -1; }}"));
-        line(&mut script, &format!("add rule {chain} ct state established,related accept"));
+        script += &format!("add chain {chain} {{ type filter hook {hook} priority {PLACEHOLDER_PRIORITY}; }}\n");
+        script += &format!("add rule {chain} ct state established,related accept\n");
         if hook != "forward" {
             // Neighbour discovery passes. Queries to the node's DNS server are untracked too, but policy may deny them.
-            line(&mut script, &format!("add rule {chain} ct state untracked meta l4proto 58 accept"));
+            script += &format!("add rule {chain} ct state untracked meta l4proto 58 accept\n");
         }
         for direction in ["iifname", "oifname"] {
-            line(&mut script, &format!("add rule {chain} meta iif != 0 {direction} \"{POD_LINK_PREFIX}*\" drop"));
+            script += &format!("add rule {chain} meta iif != 0 {direction} {PODS} drop\n");
         }
     }
     // `create` fails if mesh-npc was faster.

@@ -16,6 +16,7 @@ use meshwork_sys::nft::OwnedTable;
 pub(super) use super::balancer::UDP;
 use super::balancer::{self, FAMILIES, HAIRPIN, Item, REFUSE, Scope, Script};
 use super::desired::Overlay;
+use super::layout::SERVICE_CHAINS;
 use crate::services::Frontends;
 use crate::services::addresses::{RANGE4, RANGE6};
 
@@ -116,15 +117,7 @@ impl NatTable {
 /// The table without its elements.
 fn skeleton(overlay: &Overlay) -> String {
     let mut script = Script::new(TABLE_NAME, &[Scope::Cluster]);
-    for (chain, hook) in [
-        ("pods", "nat hook prerouting priority -105"),
-        ("host", "nat hook output priority -105"),
-        (HAIRPIN, "nat hook postrouting priority 90"),
-        ("forwarded", "filter hook forward priority -10"),
-        ("sent", "filter hook output priority 0"),
-    ] {
-        script.base_chain(chain, hook);
-    }
+    SERVICE_CHAINS.into_iter().for_each(|chain| script.base_chain(chain));
     let addresses: [(IpNet, IpNet, Option<IpAddr>); 2] = [
         (overlay.range4.into(), RANGE4.into(), overlay.own4.map(Into::into)),
         (overlay.range6.into(), RANGE6.into(), overlay.own6.map(Into::into)),

@@ -241,9 +241,7 @@ impl Worker {
         let mut outcome = self.reconcile(&overlay);
         for _ in 1..ATTEMPTS {
             match &outcome {
-                Err(error) if error.is_not_found() => {
-                    outcome = self.reconcile(&overlay);
-                }
+                Err(error) if error.is_not_found() => outcome = self.reconcile(&overlay),
                 _ => break,
             }
         }

@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
+use crate::datapath::kernel::POD_LINK_PREFIX;
 use crate::datapath::kernel::desired::Overlay;
+use crate::datapath::kernel::layout::{HEALTH_CHECK_MARK, SERVICE_MARK};
 use crate::datapath::kernel::native::PROBE_PORT;
-use crate::datapath::kernel::{HEALTH_CHECK_MARK, POD_LINK_PREFIX, SERVICE_MARK};
 
 /// Name prefixes of our interfaces: pod links, and the TUN and VXLAN devices.
 pub(super) const INTERFACE_PREFIXES: [&str; 2] = [POD_LINK_PREFIX, TUNNEL_PREFIX];
@@ -77,7 +78,7 @@ pub(super) fn fixed() -> Vec<Accept> {
 /// Health checks, and Service traffic between other machines. Endpoints on the host's own addresses are not opened, because
 /// any tenant can write an EndpointSlice.
 pub(super) fn service_proxy() -> [Accept; 2] {
-    [(FORWARD, SERVICE_MARK), (INPUT, HEALTH_CHECK_MARK)]
+    [(FORWARD, SERVICE_MARK.bit), (INPUT, HEALTH_CHECK_MARK.bit)]
         .map(|(hook, bit)| Accept { mark: Some(bit), ..Accept::all(hook, Interfaces::Any) })
 }
 

@@ -5,103 +5,101 @@
 //! therefore shows that the peer's kernel would deliver a pod's packet.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use ipnet::IpNet;
 use meshwork_api::link::Mac;
 
 use super::{Admission, NativeTraffic, PROBE_MAGIC, PROBE_PORT};
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::guard::{FAMILIES, KEEP_SOURCE, TABLE, insert, line, rule};
-use crate::datapath::kernel::node_traffic::UNDERLAY_MARK;
-use crate::datapath::kernel::perimeter::FROM_OUTSIDE;
+use crate::datapath::kernel::layout::{
+    FromOutside, Guard, KeepSource, NATIVE_INBOUND, NATIVE_MARKING, NATIVE_PROBES, Sources, UNDERLAY_MARK, Untrack,
+};
 use crate::datapath::kernel::probe::ProbeAddresses;
+use crate::datapath::kernel::ruleset::Action::{Accept, Discard, Goto, IdentitySnat, Jump, Return, SetMark, Statement};
+use crate::datapath::kernel::ruleset::{FAMILIES, Ip, Ruleset, literal};
 
 /// Byte counters.
 pub(super) const SENT: &str = "native_sent";
 pub(super) const RECEIVED: &str = "native_received";
 
-/// Packets whose source belongs to the peer that sent them.
-const INBOUND: &str = "native_inbound";
-/// Probes in postrouting.
-const PROBES: &str = "native_probes";
-/// Runs after DNAT.
-const MARKING: &str = "native_marking";
-
 /// Prefixes by interface and, on a shared link, by MAC address.
 type Prefixes = BTreeMap<u32, BTreeMap<Option<[u8; 6]>, Vec<IpNet>>>;
 
-/// Continues the guard script in the same transaction, after all other rules. `has_dnat` says whether remote pods can reach local
-/// ones through a host or subnet address.
-pub(in crate::datapath::kernel) fn append(
-    script: &mut String,
+/// `has_dnat` says whether remote pods can reach local ones through a host or subnet address.
+pub(in crate::datapath::kernel) fn add_rules(
+    rules: &mut Ruleset,
     overlay: &Overlay,
     traffic: Option<&NativeTraffic>,
     has_dnat: bool,
 ) {
     let traffic = traffic.filter(|traffic| traffic.has_peers());
-    for (chain, hook) in [(INBOUND, ""), (PROBES, ""), (MARKING, "{ type filter hook prerouting priority -90; }")] {
-        let is_used = traffic.is_some() && (chain != MARKING || has_dnat);
-        let (hook, command) = if is_used { (hook, "flush") } else { ("", "delete") };
-        line(script, &format!("add chain {TABLE} {chain} {hook}\n{command} chain {TABLE} {chain}"));
-    }
+    rules.chain_if(NATIVE_INBOUND, traffic.is_some());
+    rules.chain_if(NATIVE_PROBES, traffic.is_some());
+    rules.chain_if(NATIVE_MARKING, traffic.is_some() && has_dnat);
     for counter in [SENT, RECEIVED] {
-        line(script, &format!("add counter {TABLE} {counter}"));
-        if traffic.is_none() {
-            line(script, &format!("delete counter {TABLE} {counter}"));
-        }
+        if traffic.is_some() { rules.counter(counter) } else { rules.delete("counter", counter, "") }
     }
     let Some(traffic) = traffic else { return };
     let probe = format!("udp dport {PROBE_PORT} @th,64,32 {:#x}", u32::from_be_bytes(PROBE_MAGIC));
     if let Some(vxlan) = &overlay.clear {
         // The guard's own rules refuse nested VXLAN.
-        rule(script, INBOUND, &format!("udp dport {} fib daddr type != unicast return", vxlan.port));
+        rules.add(NATIVE_INBOUND, format!("udp dport {} fib daddr type != unicast", vxlan.port), Return);
     }
     let mirrors = ProbeAddresses::of(overlay.range4, overlay.range6).map(|addresses| addresses.mirror);
-    for ((ip, family, of_family), mirror) in FAMILIES.into_iter().zip(mirrors) {
+    for ((ip, family), mirror) in FAMILIES.into_iter().zip(mirrors) {
         let (from_pod, to_pod) = (format!("{ip} saddr @local{family}"), format!("{ip} daddr @local{family}"));
-        rule(script, INBOUND, &format!("{probe} {to_pod} {ip} daddr set {mirror} accept"));
+        rules.add(NATIVE_INBOUND, format!("{probe} {to_pod} {ip} daddr set {mirror}"), Accept);
         // Incoming probes are tracked, so that rules for new connections apply. They are dropped before an entry is made.
-        rule(script, KEEP_SOURCE, &format!("{probe} {ip} daddr {mirror} snat {ip} to {ip} saddr"));
-        rule(script, INBOUND, &format!("{to_pod} counter name {RECEIVED} accept"));
-        for (interface, senders) in prefixes(traffic.admissions.iter().chain(&traffic.inbound_only), of_family) {
-            // The underlay delivers some probes to the wrong node, or back to their sender. They do not count as blocked packets.
-            insert(script, "sources", &format!("meta iif {interface} {probe} {ip} saddr @overlay{family} drop"));
-            admit(script, ip, interface, &senders);
-            // `sources` has already dropped the overlay sources that are not admitted.
-            insert(script, FROM_OUTSIDE, &format!("meta iif {interface} {ip} saddr @overlay{family} accept"));
-            rule(script, PROBES, &format!("meta iif 0 meta oif {interface} {ip} daddr {} accept", merged(senders)));
+        rules.add(KeepSource::NativePeers, format!("{probe} {ip} daddr {mirror}"), IdentitySnat(ip));
+        rules.add(NATIVE_INBOUND, format!("{to_pod} counter name {RECEIVED}"), Accept);
+        for (interface, senders) in prefixes(traffic.admissions.iter().chain(&traffic.inbound_only), ip) {
+            rules.add(NATIVE_PROBES, format!("meta iif 0 meta oif {interface} {ip} daddr {}", merged(senders)), Accept);
             // Pre-empts a catch-all masquerade rule, also for the pods of other plugins.
             let to_peer = format!("meta oif {interface} {from_pod} {ip} daddr @overlay{family}");
-            rule(script, KEEP_SOURCE, &format!("{to_peer} snat {ip} to {ip} saddr"));
+            rules.add(KeepSource::NativePeers, &to_peer, IdentitySnat(ip));
             if let Some(group) = traffic.log_group {
                 let log = format!("log prefix \"{interface}\" group {group} queue-threshold 1");
-                rule(script, PROBES, &format!("meta iif {interface} {ip} daddr {mirror} {log}"));
+                rules.add(NATIVE_PROBES, format!("meta iif {interface} {ip} daddr {mirror}"), Statement(&log));
             }
-        }
-        for (interface, peers) in prefixes(&traffic.admissions, of_family) {
-            let leaving = format!("meta oif {interface} {ip} daddr {} {from_pod}", merged(peers));
-            insert(script, "guard", &format!("{leaving} counter name {SENT} accept"));
         }
         if has_dnat {
             // Such a reply is routed with its pod's address, but leaves with one that only the overlay may carry.
             let reply = format!("ct status dnat ct direction reply {from_pod} {ip} daddr @overlay{family}");
-            rule(script, MARKING, &format!("{reply} meta mark set meta mark | {UNDERLAY_MARK:#x}"));
+            rules.add(NATIVE_MARKING, &reply, SetMark(UNDERLAY_MARK));
         }
     }
-    rule(script, PROBES, "drop");
-    insert(script, "guard", &format!("{probe} goto {PROBES}"));
-    insert(script, "clear", &format!("{probe} notrack accept"));
+    rules.add(NATIVE_PROBES, "", Discard);
+    exempt(rules, traffic, &probe);
 }
 
-fn prefixes<'a>(admissions: impl IntoIterator<Item = &'a Admission>, of_family: fn(&IpAddr) -> bool) -> Prefixes {
+/// The exceptions to the guard and the perimeter.
+fn exempt(rules: &mut Ruleset, traffic: &NativeTraffic, probe: &str) {
+    rules.add(Untrack::NativeProbes, format!("{probe} notrack"), Accept);
+    rules.add(Guard::NativePeers, probe, Goto(NATIVE_PROBES));
+    for (ip, family) in FAMILIES.into_iter().rev() {
+        for (interface, senders) in prefixes(traffic.admissions.iter().chain(&traffic.inbound_only), ip).iter().rev() {
+            admit(rules, ip, *interface, senders);
+            let from_overlay = format!("{ip} saddr @overlay{family}");
+            // The underlay delivers some probes to the wrong node, or back to their sender. They do not count as blocked packets.
+            rules.add(Sources::NativePeers, format!("meta iif {interface} {probe} {from_overlay}"), Discard);
+            // `sources` has already dropped the overlay sources that are not admitted.
+            rules.add(FromOutside::NativePeers, format!("meta iif {interface} {from_overlay}"), Accept);
+        }
+        for (interface, peers) in prefixes(&traffic.admissions, ip).into_iter().rev() {
+            let leaving = format!("meta oif {interface} {ip} daddr {} {ip} saddr @local{family}", merged(peers));
+            rules.add(Guard::NativePeers, format!("{leaving} counter name {SENT}"), Accept);
+        }
+    }
+}
+
+fn prefixes<'a>(admissions: impl IntoIterator<Item = &'a Admission>, ip: Ip) -> Prefixes {
     let mut prefixes = Prefixes::new();
     for admission in admissions {
-        let links = admission.links.iter().filter(|link| of_family(&link.remote));
+        let links = admission.links.iter().filter(|link| Ip::of(link.remote) == ip);
         let senders = links.flat_map(|link| link.inputs.iter().map(|interface| (*interface, link.mac)));
         for (interface, mac) in BTreeSet::from_iter(senders) {
-            for prefix in admission.prefixes.iter().filter(|prefix| of_family(&prefix.addr())) {
-                prefixes.entry(interface).or_default().entry(mac).or_default().push(*prefix);
+            for prefix in ip.select(&admission.prefixes) {
+                prefixes.entry(interface).or_default().entry(mac).or_default().push(prefix);
             }
         }
     }
@@ -109,7 +107,7 @@ fn prefixes<'a>(admissions: impl IntoIterator<Item = &'a Admission>, of_family: 
 }
 
 /// The sets are anonymous, so that turning the feature off leaves none to delete.
-fn admit(script: &mut String, ip: &str, interface: u32, senders: &BTreeMap<Option<[u8; 6]>, Vec<IpNet>>) {
+fn admit(rules: &mut Ruleset, ip: Ip, interface: u32, senders: &BTreeMap<Option<[u8; 6]>, Vec<IpNet>>) {
     let (mut routed, mut neighbours) = (Vec::new(), Vec::new());
     for (mac, prefixes) in senders {
         let prefixes = IpNet::aggregate(prefixes).into_iter();
@@ -118,17 +116,14 @@ fn admit(script: &mut String, ip: &str, interface: u32, senders: &BTreeMap<Optio
             None => routed.extend(prefixes.map(|prefix| prefix.to_string())),
         }
     }
-    for (key, elements) in [(format!("{ip} saddr"), routed), (format!("ether saddr . {ip} saddr"), neighbours)] {
-        if !elements.is_empty() {
-            insert(script, "sources", &format!("meta iif {interface} {key} {} jump {INBOUND}", set(elements)));
+    for (key, elements) in [(format!("ether saddr . {ip} saddr"), neighbours), (format!("{ip} saddr"), routed)] {
+        if let Some(set) = literal(elements) {
+            rules.add(Sources::NativePeers, format!("meta iif {interface} {key} {set}"), Jump(NATIVE_INBOUND));
         }
     }
 }
 
 fn merged(by_mac: BTreeMap<Option<[u8; 6]>, Vec<IpNet>>) -> String {
-    set(IpNet::aggregate(&by_mac.into_values().flatten().collect()).iter().map(ToString::to_string))
-}
-
-fn set(elements: impl IntoIterator<Item = String>) -> String {
-    format!("{{ {} }}", Vec::from_iter(elements).join(", "))
+    let prefixes = IpNet::aggregate(&by_mac.into_values().flatten().collect());
+    literal(prefixes).expect("an interface is listed only with a prefix")
 }

@@ -18,8 +18,7 @@ use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route, RouteMtu};
 
 use super::{NativePath, NativeTraffic};
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::layout::NATIVE_TABLES;
-use crate::datapath::kernel::node_traffic::UNDERLAY_MASK;
+use crate::datapath::kernel::layout::{NATIVE_TABLES, UNDERLAY_MASK};
 use crate::datapath::kernel::reconcile::Reconciled;
 use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};

@@ -17,15 +17,6 @@ use meshwork_wire::host::HostRecord;
 
 use crate::config::ExemptPort;
 
-/// Packet mark bit: a pod's packet to a node, in a connection that did not arrive through the overlay.
-pub(super) const UNDERLAY_MARK: u32 = 0x8;
-
-/// The bit of earlier releases. To Talos KubeSpan it means that a packet is already encrypted.
-const FORMER_UNDERLAY_MARK: u32 = 0x20;
-
-/// Routing rules test both bits, so that they suit the firewall on either side of a takeover.
-pub(super) const UNDERLAY_MASK: u32 = UNDERLAY_MARK | FORMER_UNDERLAY_MARK;
-
 /// The IP protocol number of VRRP. It is exempt, because a stopped daemon would otherwise duplicate a floating address.
 const VRRP: u8 = 112;
 

@@ -13,9 +13,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route};
 
-use super::{FORMER_UNDERLAY_MARK, NodeTraffic, UNDERLAY_MASK, VRRP};
+use super::{NodeTraffic, VRRP};
 use crate::datapath::kernel::desired::Overlay;
-use crate::datapath::kernel::layout::{ENCRYPTION_TABLE, REPLY_TABLE};
+use crate::datapath::kernel::layout::{ENCRYPTION_TABLE, FORMER_UNDERLAY_MARK, REPLY_TABLE, UNDERLAY_MASK};
 use crate::datapath::kernel::reconcile::Reconciled;
 use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::{ROUTE_PROTOCOL, TUN_NAME, sysctls};

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
+use super::{Action, Ruleset};
 use crate::config::{ExemptPort, OutsideAccess};
 use crate::datapath::kernel::desired::{self, Features, Overlay};
 use crate::datapath::kernel::isolation::IsolatedPool;
+use crate::datapath::kernel::layout::Guard;
 use crate::datapath::kernel::native::{Admission, Feedback, Link, NativeTraffic};
 use crate::datapath::kernel::node_traffic::NodeTraffic;
 use crate::datapath::kernel::perimeter::Perimeter;
@@ -141,7 +143,6 @@ fn listing(enabled: impl IntoIterator<Item = Enable>) -> Vec<String> {
         let rest = rest.join(" ");
         match (*command, *kind) {
             ("add", "rule") => chains.entry(*name).or_default().push(rest),
-            ("insert", "rule") => chains.entry(*name).or_default().insert(0, rest),
             (_, "element") => objects.entry(("set", *name)).or_default().push(format!("elements {rest}")),
             _ => objects.entry((*kind, *name)).or_default().push(format!("{command} {rest}").trim().to_owned()),
         }
@@ -170,4 +171,14 @@ fn each_feature_alone() {
         }
     }
     insta::assert_snapshot!(text);
+}
+
+#[test]
+fn the_stage_decides_precedence_before_the_order_of_calls() {
+    let mut rules = Ruleset::default();
+    for (stage, interface) in [(Guard::Perimeter, 3), (Guard::NativePeers, 1), (Guard::Perimeter, 2)] {
+        rules.add(stage, format!("meta iif {interface}"), Action::Accept);
+    }
+    let expected = [1, 3, 2].map(|interface| format!("add rule inet meshwork guard meta iif {interface} accept\n"));
+    assert_eq!(rules.commands(), expected.concat());
 }

@@ -11,10 +11,7 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use meshwork_wire::PeerId;
 
-/// The packet mark of sockets that bypass the accepted ranges, and the connection mark of their connections. It is a whole
-/// byte, so that another program's mark is unlikely to take its packets out of the tunnel.
-pub(crate) const BYPASS_MARK: u32 = 0x5300_0000;
-const BYPASS_MASK: u32 = 0xff00_0000;
+pub(crate) use super::layout::BYPASS_MARK;
 
 /// The desired state for subnet routes.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -12,9 +12,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{FlowAction, FlowRule, Netlink, Route};
 
-use super::{BYPASS_MARK, BYPASS_MASK, SubnetTraffic};
+use super::SubnetTraffic;
 use crate::datapath::kernel::desired::{Overlay, fallback_route};
-use crate::datapath::kernel::layout::{ACCEPTED_TABLE, RETURN_TABLE};
+use crate::datapath::kernel::layout::{ACCEPTED_TABLE, BYPASS_MARK, BYPASS_MASK, RETURN_TABLE};
 use crate::datapath::kernel::reconcile::Reconciled;
 use crate::datapath::kernel::route_table::RouteTable;
 use crate::datapath::kernel::services::UDP;
