@@ -426,3 +426,35 @@ fn a_routing_rule_counts_as_a_repair_only_after_its_deletion() {
         driver.stop();
     });
 }
+
+#[test]
+fn inherited_rules_test_both_underlay_marks_before_the_firewall_changes() {
+    let sandbox = Sandbox::new("marks");
+    sandbox.run(|| {
+        let ip = |command: &str| sandbox.see("ip", &command.split(' ').collect::<Vec<_>>());
+        let marked = |family: &str| {
+            let listing = ip(&format!("{family} rule"));
+            Vec::from_iter(listing.lines().filter_map(|line| Some(line.split_once("fwmark ")?.1.trim().to_owned())))
+        };
+        let families = [("-4", "10.32.0.0/12"), ("-6", "fd4d:6573:6877::/48")];
+        for (family, pods) in families {
+            ip(&format!("{family} rule add priority 100 from {pods} fwmark 0/0x20 lookup 6783 protocol 83"));
+            ip(&format!("{family} rule add priority 200 fwmark 0/0x20 lookup 52"));
+        }
+        // A set of the wrong type stops the pass at the firewall.
+        sandbox.see("nft", &["add table inet meshwork; add set inet meshwork overlay4 { type ether_addr; }"]);
+        let driver = KernelDriver::start(Netlink::connect().expect("netlink"), &BTreeSet::new()).expect("a thread");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        runtime.block_on(driver.put(overlay())).expect_err("the firewall is refused");
+        for (family, _) in families {
+            assert_eq!(marked(family), ["0/0x28 lookup 6783 proto 83", "0/0x20 lookup 52"]);
+        }
+
+        sandbox.see("nft", &["delete table inet meshwork"]);
+        runtime.block_on(driver.put(overlay())).expect("applied");
+        for (family, _) in families {
+            assert_eq!(marked(family), ["0/0x20 lookup 52"], "the rules of a feature that is off are deleted");
+        }
+        driver.stop();
+    });
+}
