@@ -9,20 +9,22 @@
 
 mod owned_table;
 
-use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
-
-use rustix::fs::{MemfdFlags, memfd_create};
+use std::time::Duration;
 
 pub use self::owned_table::{ForeignChange, OwnedTable};
+use crate::subprocess::{self, Limits};
 use crate::{Error, Result};
 
-/// Maximum bytes of error output to keep. `nft` quotes whole script lines, which may be long.
-const MAX_ERROR_BYTES: usize = 2048;
+/// Only a hung tool should reach this. A very large ruleset can take minutes on a slow machine, and a retry starts over.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Enough to list millions of rules.
+const MAX_OUTPUT_BYTES: usize = 1 << 30;
 
 /// Holds the newer `nft` with its own loader and libraries.
 const FALLBACK_DIRECTORY: &str = "/opt/meshwork/nft";
@@ -58,12 +60,17 @@ pub fn delete_table(family: &str, name: &str) -> Result<()> {
 }
 
 fn run(arguments: &[&str], script: &str) -> Result<Output> {
-    run_tool("nft", arguments, script).map_err(|source| Error::NftMissing { source })
+    run_tool("nft", arguments, script).map_err(|source| match source.kind() {
+        ErrorKind::TimedOut => Error::NoAnswer { operation: "run nft".into(), seconds: TIMEOUT.as_secs() },
+        ErrorKind::FileTooLarge => Error::refused("read the output of nft", source),
+        _ => Error::NftMissing { source },
+    })
 }
 
-/// Runs `nft` or another firewall tool with `input` on its standard input, and collects its output.
+/// Runs `nft` or another firewall tool with `input` on its standard input, and collects its output. A tool that hangs is killed.
 pub fn run_tool(program: &str, arguments: &[&str], input: &str) -> io::Result<Output> {
-    let run = || tool(program).args(arguments).stdin(Stdio::from(in_memory(input)?)).output();
+    let limits = Limits::new(TIMEOUT, MAX_OUTPUT_BYTES);
+    let run = || subprocess::run(tool(program).args(arguments), input.as_bytes(), limits);
     let mut output = run()?;
     if program == "nft" && output.status.signal() == Some(libc::SIGSEGV) {
         if Path::new(FALLBACK_DIRECTORY).exists() {
@@ -89,24 +96,11 @@ pub fn tool(program: &str) -> Command {
     command
 }
 
-/// Returns a rewound memfd containing `text`. Unlike a pipe, it cannot deadlock on large input.
-fn in_memory(text: &str) -> io::Result<File> {
-    let mut file = File::from(memfd_create(c"nft-script", MemfdFlags::CLOEXEC)?);
-    file.write_all(text.as_bytes())?;
-    file.rewind()?;
-    Ok(file)
-}
-
 fn accepted(output: &Output, operation: impl FnOnce() -> String) -> Result<()> {
     match output.status.success() {
         true => Ok(()),
-        false => Err(Error::NftRefused { operation: operation(), stderr: error_output(&output.stderr) }),
+        false => Err(Error::NftRefused { operation: operation(), stderr: subprocess::failure(output) }),
     }
-}
-
-fn error_output(stderr: &[u8]) -> String {
-    let start = stderr.get(..MAX_ERROR_BYTES).unwrap_or(stderr);
-    String::from_utf8_lossy(start).trim().to_owned()
 }
 
 /// Rejects names that `nft` could interpret as options or syntax.
@@ -132,7 +126,9 @@ mod tests {
 
     #[test]
     fn truncates_error_output_inside_a_character() {
-        let stderr = "é".repeat(MAX_ERROR_BYTES);
-        assert!(error_output(&stderr.as_bytes()[1..]).len() <= MAX_ERROR_BYTES + 6);
+        let stderr = "é".repeat(2048).as_bytes()[1..].to_vec();
+        let output = Output { status: ExitStatusExt::from_raw(256), stdout: Vec::new(), stderr };
+        let Err(Error::NftRefused { stderr, .. }) = accepted(&output, String::new) else { panic!("not refused") };
+        assert!(stderr.len() <= 2048 + 6);
     }
 }
