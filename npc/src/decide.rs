@@ -147,7 +147,7 @@ pub fn decide(world: &World, connection: &Connection, mode: EvaluationMode) -> D
         let (subject, other) = if direction == Direction::Egress { (&from, &to) } else { (&to, &from) };
         let ports = to.pod.map_or(&[][..], |(_, pod)| &pod.ports);
         let own_node = subject.pod.and_then(|(_, pod)| world.nodes.get(pod.node.as_ref()?));
-        let restricted = NodeEgress::new(world, own_node).filter(|_| direction == Direction::Egress);
+        let restricted = if direction == Direction::Egress { NodeEgress::new(world, own_node) } else { None };
         evaluate(subject, &MatchContext { world, own_node, restricted, other, ports, connection, mode }, direction)
     };
     Decision { egress: asked(Direction::Egress), ingress: asked(Direction::Ingress) }

@@ -1,6 +1,7 @@
 //! The pre-stop hook. A node that is being deleted hands over its address blocks, so that peers need not wait to reclaim them.
 //! A rebooting node keeps them, and a node whose deletion is cancelled returns to service.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -14,6 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::daemon_pods;
 use crate::error::ClusterError;
+use crate::files::{PUBLIC, remove, replace};
 use crate::flags::LeaveArgs;
 use crate::own_node::OwnNode;
 
@@ -25,6 +27,10 @@ const API_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Exists beside the daemon's socket from a deletion taint until the drain has ended, since the taint may be removed while
+/// this process restarts.
+const DELETION_MARKER: &str = "deletion-pending";
 
 /// Drains the daemon if the Node is deleted or about to be, unless it is a successor's, whose own pod will do that.
 pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), ClusterError> {
@@ -54,20 +60,28 @@ pub(crate) async fn leave(client: Client, args: &LeaveArgs) -> Result<(), Cluste
 
 /// Ends the daemon's drain when an autoscaler removes its taint. In an upgrade, the hook of an earlier release drains its
 /// successor. Never returns.
-pub(crate) async fn cancel_with_deletion(own: OwnNode, daemon: Daemon) {
-    let mut may_be_draining = false;
+pub(crate) async fn cancel_with_deletion(own: OwnNode, daemon: Daemon, socket: PathBuf) {
+    let marker = socket.with_file_name(DELETION_MARKER);
+    let mut may_be_draining = marker.exists();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        match own.get().map(|node| is_being_deleted(&node)) {
-            Some(true) => may_be_draining = true,
+        let recorded = match own.get().map(|node| is_being_deleted(&node)) {
+            Some(true) if !may_be_draining => {
+                may_be_draining = true;
+                replace(&marker, b"", PUBLIC)
+            }
             Some(false) if may_be_draining => {
                 // A hook may have read the taint just before it was removed.
                 tokio::time::sleep(API_SERVER_TIMEOUT).await;
                 let daemon = daemon.clone();
                 let cancelled = spawn_blocking(move || daemon.post::<_, Done>("/v1/drain/cancel", &Done {})).await;
                 may_be_draining = !matches!(cancelled, Ok(Ok(_)));
+                if may_be_draining { Ok(()) } else { remove(&marker) }
             }
-            _ => {}
+            _ => Ok(()),
+        };
+        if let Err(error) = recorded {
+            tracing::warn!(%error, "cannot record whether this Node is being deleted");
         }
     }
 }

@@ -124,7 +124,8 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
         meshwork_supervisor::spawn("mesh object keeper", keeper.run(state.subscribe()));
     }
     let (own, usage) = (OwnNode::watch(client.clone(), &monitor, &args.place.node), outputs.usage.subscribe());
-    meshwork_supervisor::spawn("drain cancellation", leave::cancel_with_deletion(own.clone(), daemon.clone()));
+    let cancellation = leave::cancel_with_deletion(own.clone(), daemon.clone(), args.socket.clone());
+    meshwork_supervisor::spawn("drain cancellation", cancellation);
     let room = room::run(client.clone(), own.clone(), args.place.clone(), usage, [making_way, label_fault]);
     meshwork_supervisor::spawn("full node label", room);
     tokio::select! {

@@ -8,7 +8,7 @@ use meshwork_lab::{Host, Lab};
 
 use super::cluster::Cluster;
 use super::kubeadm::Networks;
-use super::node::ctr_images;
+use super::node::ctr;
 use super::{images, kubeadm, readme};
 use crate::tools;
 
@@ -65,9 +65,9 @@ fn import_images(nodes: &[Host]) {
     let server = with_tool(Layer::default(), "e2e", "regression-issue-74839");
     images::write(INVALID_PACKETS, server, &["/regression-issue-74839"], &invalid_packets);
     for node in nodes {
-        [&agnhost, &invalid_packets].iter().for_each(|file| ctr_images(node, &["import", file.to_str().unwrap()]));
-        ctr_images(node, &[&["tag", AGNHOST][..], &AGNHOST_ALIASES].concat());
-        ctr_images(node, &["tag", images::PAUSE, "registry.k8s.io/pause:3.10.1"]);
+        [&agnhost, &invalid_packets].iter().for_each(|file| ctr(node, "images", &["import", file.to_str().unwrap()]));
+        ctr(node, "images", &[&["tag", AGNHOST][..], &AGNHOST_ALIASES].concat());
+        ctr(node, "images", &["tag", images::PAUSE, "registry.k8s.io/pause:3.10.1"]);
     }
 }
 

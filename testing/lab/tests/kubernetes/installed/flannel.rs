@@ -11,7 +11,7 @@ use meshwork_lab::Host;
 
 use super::cluster::Cluster;
 use super::images;
-use super::node::ctr_images;
+use super::node::ctr;
 use crate::tools;
 
 const IMAGE: &str = "meshwork.invalid/flannel:1";
@@ -28,7 +28,7 @@ pub(crate) fn install(cluster: &Cluster<'_>, nodes: &[Host]) {
     let (archive, programs) = (images::archive("flannel.tar"), tools::bin("flannel"));
     images::write(IMAGE, layer(&programs), &["/opt/bin/flanneld"], &archive);
     for host in nodes {
-        ctr_images(host, &["import", archive.to_str().unwrap()]);
+        ctr(host, "images", &["import", archive.to_str().unwrap()]);
         super::node::install_standard_plugins(host);
         for plugin in ["bridge", "host-local"] {
             fs::copy(programs.join(plugin), host.directory().join("root/opt/cni/bin").join(plugin)).unwrap();

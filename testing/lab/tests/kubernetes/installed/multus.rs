@@ -12,7 +12,7 @@ use super::annotations::{
     address_of, ask, host_port_and_bandwidth_work, limited_pod, pod, wait_for, wait_for_answer, wait_for_warning,
 };
 use super::cluster::Cluster;
-use super::node::ctr_images;
+use super::node::ctr;
 use super::{images, shell_blocks};
 use crate::tools;
 
@@ -85,7 +85,7 @@ fn install(cluster: &Cluster<'_>, lab: &Lab) {
     });
     let archive = images::archive("multus.tar");
     images::write(IMAGE, layer, &["/thin_entrypoint"], &archive);
-    lab.hosts()[..2].iter().for_each(|host| ctr_images(host, &["import", archive.to_str().unwrap()]));
+    lab.hosts()[..2].iter().for_each(|host| ctr(host, "images", &["import", archive.to_str().unwrap()]));
     let upstream = fs::read_to_string(tools::share("multus", "deployments").join("multus-daemonset.yml")).unwrap();
     // The init container installs a further plugin that is not built. The main container copies Multus too.
     let (start, init) = upstream.split_once("      initContainers:").unwrap();

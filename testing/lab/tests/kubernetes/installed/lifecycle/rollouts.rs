@@ -8,7 +8,8 @@ use meshwork_lab::Lab;
 use serde_json::{Value, json};
 
 use super::{
-    Cluster, assert_pods_reach_each_other, run, start_pod, wait_for, wait_for_failed_check, wait_for_passing_check,
+    Cluster, assert_pods_reach_each_other, node, run, start_pod, wait_for, wait_for_failed_check,
+    wait_for_passing_check,
 };
 use crate::tools;
 
@@ -68,13 +69,33 @@ pub(super) fn a_change_of_settings_rolls(cluster: &Cluster<'_>, lab: &Lab) {
 
 /// Drains as the hook of an earlier release does in an upgrade.
 pub(super) fn a_drain_ends_with_the_taint(cluster: &Cluster<'_>, lab: &Lab) {
-    run(cluster, "kubectl taint node h2 karpenter.sh/disrupted:NoSchedule");
-    assert!(!lab.host(2).api().post::<_, Drained>("/v1/drain", &Drain { patience_s: 0.5 }).unwrap().drained);
-    wait_for_failed_check(cluster, "took this node out of service");
-    run(cluster, "kubectl taint node h2 karpenter.sh/disrupted-");
-    start_pod(cluster, "after-scale-down", "h2", &json!({}));
-    run(cluster, "kubectl delete pod after-scale-down");
-    wait_for_passing_check(cluster);
+    let pods = run(
+        cluster,
+        "kubectl -n mesh get pods -l app.kubernetes.io/component=node --field-selector=spec.nodeName=h2 -o json",
+    );
+    let pods: Value = serde_json::from_str(&pods).unwrap();
+    let containers = pods["items"][0]["status"]["containerStatuses"].as_array().unwrap();
+    let sidecar = containers.iter().find(|container| container["name"] == "cluster").unwrap();
+    let id = sidecar["containerID"].as_str().unwrap().trim_start_matches("containerd://");
+    let signal = |name| node::ctr(lab.host(2), "tasks", &["kill", "--signal", name, id]);
+    for restarts_sidecar in [false, true] {
+        run(cluster, "kubectl taint node h2 karpenter.sh/disrupted:NoSchedule");
+        assert!(!lab.host(2).api().post::<_, Drained>("/v1/drain", &Drain { patience_s: 0.5 }).unwrap().drained);
+        wait_for_failed_check(cluster, "took this node out of service");
+        let marker = lab.host(2).directory().join("root/run/meshwork/deletion-pending");
+        wait_for(cluster, "the sidecar to see the taint", || marker.exists());
+        if restarts_sidecar {
+            signal("SIGSTOP");
+        }
+        run(cluster, "kubectl taint node h2 karpenter.sh/disrupted-");
+        if restarts_sidecar {
+            signal("SIGKILL");
+        }
+        start_pod(cluster, "after-scale-down", "h2", &json!({}));
+        run(cluster, "kubectl delete pod after-scale-down");
+        wait_for_passing_check(cluster);
+        assert!(!marker.exists());
+    }
 }
 
 pub(super) fn outdated_and_invalid_settings_are_reported(cluster: &Cluster<'_>) {
