@@ -11,6 +11,7 @@ use std::time::Instant;
 use hickory_server::proto::op::{Message, Query, ResponseCode};
 use hickory_server::proto::rr::{Record, RecordType};
 use ipnet::IpNet;
+use meshwork_api::fault::{Fault, code, texts};
 use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::{DiskCache, Mirror, Monitor};
 use tokio::runtime::{Builder, Handle};
@@ -249,19 +250,28 @@ impl Dns {
     /// The current status.
     #[must_use]
     pub fn status(&self) -> Status {
-        let listeners = self.listener_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let bind_errors = listeners
-            .iter()
-            .filter_map(|(address, fault)| Some(format!("cannot serve DNS at {address}: {}", fault.as_ref()?)));
-        let forwarder = &self.responder.handler.forwarder;
-        let watch_faults = self.feed.monitor.health().faults.into_iter().map(|fault| format!("cluster DNS: {fault}"));
         Status {
             listen: self.listening(),
-            upstream: forwarder.servers(),
-            faults: bind_errors.chain(forwarder.faults()).chain(watch_faults).collect(),
+            upstream: self.responder.handler.forwarder.servers(),
+            faults: texts(&self.faults()),
             cluster: self.cluster.borrow().clone(),
             remembered: self.responder.cache_len(),
         }
+    }
+
+    /// The faults of [`Self::status`], with their codes.
+    #[must_use]
+    pub fn faults(&self) -> Vec<Fault> {
+        let listeners = self.listener_status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let unbound = listeners.iter().filter_map(|(address, error)| {
+            Some(Fault::new(code::DNS_NOT_LISTENING, format!("cannot serve DNS at {address}: {}", error.as_ref()?)))
+        });
+        let upstream = self.responder.handler.forwarder.faults().into_iter();
+        let watches = self.feed.monitor.health().faults.into_iter();
+        unbound
+            .chain(upstream.map(|cause| Fault::new(code::DNS_UPSTREAM_FAILED, cause)))
+            .chain(watches.map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error).within("cluster DNS")))
+            .collect()
     }
 
     /// Whether a watch for the cluster zone has not worked yet since the server started.

@@ -12,6 +12,7 @@ pub mod connectivity;
 pub mod credentials;
 pub mod dns;
 pub mod event;
+pub mod fault;
 pub mod flows;
 pub mod health;
 pub mod install;

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -47,28 +46,33 @@ impl Health {
     /// Reads [`Self::sidecar_report`]. Without a recent one, there are no faults.
     #[must_use]
     pub fn of_sidecar(daemon_socket: &Path) -> Self {
-        read_report(daemon_socket).unwrap_or_default()
-    }
-
-    /// The contents of [`Self::sidecar_report`], with problems that do not make the node unhealthy.
-    #[must_use]
-    pub fn to_report(&self, warnings: &[String]) -> String {
-        serde_json::json!({ "faults": self.faults, "blocks_rollout": self.blocks_rollout, "warnings": warnings })
-            .to_string()
-    }
-
-    /// Reads the warnings in [`Self::sidecar_report`].
-    #[must_use]
-    pub fn warnings_of_sidecar(daemon_socket: &Path) -> Vec<String> {
-        let report = read_report::<serde_json::Value>(daemon_socket).unwrap_or_default();
-        Vec::deserialize(&report["warnings"]).unwrap_or_default()
+        SidecarReport::read(daemon_socket).unwrap_or_default().health
     }
 }
 
-fn read_report<T: DeserializeOwned>(daemon_socket: &Path) -> Option<T> {
-    let file = File::open(Health::sidecar_report(daemon_socket)).ok()?;
-    file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_REPORT_AGE)?;
-    serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()
+/// The contents of [`Health::sidecar_report`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SidecarReport {
+    /// The part that earlier releases read and write.
+    #[serde(flatten)]
+    pub health: Health,
+    /// The code of each fault, in the same order.
+    #[serde(default)]
+    pub codes: Vec<String>,
+    /// Problems that do not make the node unhealthy.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+impl SidecarReport {
+    /// `None` unless there is a recent report.
+    #[must_use]
+    pub fn read(daemon_socket: &Path) -> Option<Self> {
+        let file = File::open(Health::sidecar_report(daemon_socket)).ok()?;
+        file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_REPORT_AGE)?;
+        serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).ok()
+    }
 }
 
 /// Collects the state of several watches.

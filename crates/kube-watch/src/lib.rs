@@ -31,7 +31,7 @@ pub use compat::*;
 pub use definitions::Definitions;
 pub use events::{Listener, ObjectKey, WatchEvent, decoded, watch_all, watch_labelled};
 pub use fields::ENDPOINT_SLICE_FIELDS;
-pub use health::{Health, Monitor};
+pub use health::{Health, Monitor, SidecarReport};
 pub use mirror::{Churn, Mirror};
 pub use on_demand::Demand;
 pub use server::{Connection, Server, ServerError};

@@ -25,6 +25,9 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     for reason in &response.reasons {
         text.line("", format!("- {reason}"));
     }
+    let mut links = Vec::from_iter(report.faults.iter().map(|fault| &fault.link));
+    links.dedup();
+    text.lines("Help", links);
     text.lines("Warning", &report.warnings);
     router(&mut text, report, width);
     ipam(&mut text, response);
@@ -229,6 +232,15 @@ mod tests {
         assert!(text(5, Width::Normal).contains(&format!("{three} and 2 more\n")));
         assert!(text(1, Width::Normal).contains("meshctl peer remove"));
         assert!(text(5, Width::Wide).contains("(h5)\n"));
+    }
+
+    #[test]
+    fn each_kind_of_fault_gets_one_link() {
+        use meshwork_api::fault::{Fault, code};
+        let mut report = StatusReport::from(samples::status());
+        report.faults = [code::NO_LINK, code::NO_PATH, code::NO_PATH].map(|code| Fault::new(code, "")).into();
+        let text = status(&report, Width::Normal);
+        assert!(text.lines().filter_map(|line| line.split("faults.md#").nth(1)).eq(["no_link", "no_path"]), "{text}");
     }
 
     #[test]

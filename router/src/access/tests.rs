@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use meshwork_api::fault::texts;
 use meshwork_credentials::keychain::Enrollment;
 use meshwork_credentials::status::Presence;
 use meshwork_dns::WireName;
@@ -397,7 +398,7 @@ fn a_cluster_that_declares_another_range_is_refused_if_it_has_a_bound_one() {
         world.settle(2);
         assert_eq!(world.ipam.quarantined().count(), usize::from(!is_bound));
         let names_setting = |texts: Vec<String>| texts.iter().any(|text| text.contains("--cluster-range b="));
-        assert_eq!(names_setting(faults::all(world.net.now, &world.net.mesh, &[])), is_bound);
+        assert_eq!(names_setting(texts(&faults::all(world.net.now, &world.net.mesh, &[]))), is_bound);
         assert_eq!(names_setting(world.net.mesh.binding_warnings()), !is_bound);
     }
 }

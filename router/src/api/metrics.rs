@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use meshwork_api::fault::code;
 use meshwork_api::model::{Path, Paths, Status};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -20,7 +21,6 @@ use super::slots::Slots;
 use super::{dns_metrics, native_metrics, subnet_routes, tcp_metrics, vpc_metrics};
 use crate::listener::{ListenerState, Pausable, closed};
 use crate::node::NodeHandle;
-use crate::observe::health::sort_causes_first;
 use crate::observe::work::Work;
 
 /// Maximum concurrent connections: a few scrapers and probes, plus manual requests.
@@ -64,8 +64,7 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
         Ok((Status { ready: true, .. }, blocks_rollout)) if !blocks_rollout => {
             (StatusCode::OK, "ready\n").into_response()
         }
-        Ok((mut status, _)) => {
-            sort_causes_first(&mut status.reasons);
+        Ok((status, _)) => {
             let reasons: String = status.reasons.into_iter().map(|reason| reason + "\n").collect();
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready\n{reasons}")).into_response()
         }
@@ -74,20 +73,23 @@ async fn readyz(State(node): State<NodeHandle>) -> Response {
 }
 
 async fn metrics(State(node): State<NodeHandle>) -> Response {
-    let (Ok((status, paths, names, work)), Ok(fallback)) = (node.metrics().await, node.tcp_fallback().await) else {
+    let Ok((report, paths, names, work)) = node.metrics().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     let mut text = String::new();
-    let mut registry = registry(&status, &paths.paths);
-    tcp_metrics::register(&mut registry, &fallback, &paths);
+    let mut registry = registry(&report.status, &paths.paths);
+    let count = |code| report.faults.iter().filter(|fault| fault.is(code)).count() as u64;
+    let faults = gauges("code", code::ALL.iter().map(|code| (code.name.to_owned(), count(*code))));
+    registry.register("faults", "Reasons why this node is unhealthy by code", faults);
+    tcp_metrics::register(&mut registry, &report.tcp_fallback.unwrap_or_default(), &paths);
     native_metrics::register(&mut registry, &paths);
-    vpc_metrics::register(&mut registry, &node.vpc_routes().await.ok().flatten().unwrap_or_default());
+    vpc_metrics::register(&mut registry, &report.vpc_routes.unwrap_or_default());
     register_work(&mut registry, work);
     if let Some(names) = names {
         dns_metrics::register(&mut registry, names);
     }
     subnet_routes::register(&mut registry, node.subnet_metrics().await.ok().flatten());
-    super::service_proxy_metrics::register(&mut registry, node.service_proxy().await.ok().flatten());
+    super::service_proxy_metrics::register(&mut registry, report.service_proxy);
     super::bgp::register(&mut registry, &node.bgp().await.unwrap_or_default());
     match encode(&mut text, &registry) {
         Ok(()) => {

@@ -9,8 +9,8 @@ use axum::{Json, Router};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::model::{
     API_VERSION, ClusterName, Clusters, Connections, Done, Drain, Drained, Exposure, ForceEncryption, Ipam, LogFilter,
-    MeshLinks, Multicast, PathsReport, PeerName, PeerState, PeersReport, Removal, RemovalReport, Removed,
-    RevokedCluster, StatusReport, Target as TargetModel, VersionInfo,
+    MeshLinks, Multicast, PathsReport, PeerState, PeersReport, Removal, RemovalReport, Removed, RevokedCluster,
+    StatusReport, Target as TargetModel, VersionInfo,
 };
 use meshwork_identity::admission;
 use meshwork_ipam::{Input, RemovalError};
@@ -26,7 +26,6 @@ use super::{
 };
 use crate::config::Target;
 use crate::listener::{ListenerState, Pausable, closed};
-use crate::observe::health::sort_causes_first;
 use crate::store::Update;
 
 /// Largest request body: a pod with all the labels that Kubernetes allows.
@@ -124,32 +123,9 @@ pub(super) fn router(context: Context) -> Router {
 }
 
 async fn status(State(context): State<Context>) -> Reply<StatusReport> {
-    let services = &context.services;
-    let mut status = services.node.status().await?;
-    sort_causes_first(&mut status.reasons);
-    let mut report = StatusReport::from(status);
-    report.node_encryption = Some(services.node.encrypts_node_traffic().await?);
-    report.datapath_workers = Some(services.node.datapath_workers().await?);
-    report.tcp_fallback = Some(services.node.tcp_fallback().await?);
-    report.service_proxy = services.node.service_proxy().await?;
-    report.bgp = services.node.bgp().await?.summary();
-    report.native_routing = services.node.native_routing().await?;
-    report.vpc_routes = services.node.vpc_routes().await?;
-    report.warnings = services.node.warnings().await?;
+    let mut report = context.services.node.status_report().await?;
     report.warnings.extend(super::sidecars::warnings(&context));
-    report.overflows = services.node.overflows().await?;
-    report.key_ids = services.node.key_ids().await?;
-    report.policy_controller = Some(services.policy.expects_controller());
-    if report.status.peers.contains_key(&PeerState::Dead) {
-        report.dead_peers = peers_in(services, PeerState::Dead).await?;
-        report.dead_peers.sort_by(|one, other| one.nickname.cmp(&other.nickname));
-    }
     Ok(Json(report))
-}
-
-async fn peers_in(services: &Services, state: PeerState) -> Result<Vec<PeerName>, ApiError> {
-    let peers = services.node.peers().await?.peers.into_iter().filter(|peer| peer.state == state);
-    Ok(peers.map(|peer| PeerName { id: peer.id, nickname: peer.nickname }).collect())
 }
 
 async fn health(State(services): State<Services>) -> Reply<ProbeReport> {
@@ -164,7 +140,8 @@ async fn remove_peer(State(services): State<Services>, Body(request): Body<Remov
     let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
     let peer = services.node.removal_target(peer, force).await??;
-    let already_removed = peers_in(&services, PeerState::Removed).await?.iter().any(|removed| removed.id == peer.id);
+    let peers = services.node.peers().await?.peers;
+    let already_removed = peers.iter().any(|known| known.id == peer.id && known.state == PeerState::Removed);
     // Repeated nevertheless, because the first remover may have left blocks behind.
     match services.allocator.remove(peer.id, force, timeout).await {
         Ok(addresses) => Ok(Json(RemovalReport::new(Removed { peer, addresses }, already_removed))),

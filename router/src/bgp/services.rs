@@ -133,10 +133,13 @@ impl Catalog {
             WatchEvent::Gone(_) => {}
             WatchEvent::Listed => self.listed[2] = true,
         }
-        if self.is_excluded && !before.0 {
-            tracing::warn!("BGP announces no Service addresses while the Node has the label {EXCLUDED_LABEL}");
-        }
         self.has_changed |= before != (self.is_excluded, self.listed);
+    }
+
+    /// The label is deliberate on some nodes, but if all have it, no Service is reachable from outside.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.is_excluded
+            .then(|| format!("BGP announces no Service addresses while the Node has the label {EXCLUDED_LABEL}"))
     }
 
     fn addresses_of(&self, service: &Value) -> Vec<Address> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use meshwork_api::fault::{Fault, code, texts};
 use meshwork_api::model::{API_VERSION, Bgp, BgpPrefix, BgpPrefixKind, BgpSession, BgpState};
 use meshwork_api::quota::Overflow;
 use meshwork_bgp::{Restart, Routes};
@@ -21,7 +22,7 @@ use super::withdrawal;
 use crate::config::{BgpConfig, BgpPeer, Config};
 use crate::ipam::owners::OwnPrefixes;
 use crate::node::{NodeGone, NodeHandle};
-use crate::observe::health::Measurement;
+use crate::observe::health::TaskReport;
 use crate::service_proxy::{Readiness, ServiceProxy};
 
 /// Bounds the delay of a route change, and batches the changes of a rollout.
@@ -52,7 +53,7 @@ struct Speaker<'a> {
     is_withholding: bool,
     /// Whether the routers have been left with the previous process's routes for as long as a restart may take.
     is_overdue: bool,
-    address_error: Option<String>,
+    address_error: Option<Fault>,
 }
 
 /// Runs until the event loop ends.
@@ -121,7 +122,10 @@ impl Speaker<'_> {
             let state = (sessions, problems);
             if has_changed || reported.as_ref() != Some(&state) {
                 let report = Arc::new(self.report(state.clone()));
-                self.node.report_health(Measurement::Bgp(report, self.overflows.clone())).await?;
+                let warnings = Vec::from_iter(catalog.borrow().warning());
+                let health =
+                    TaskReport { warnings, overflows: self.overflows.clone(), ..TaskReport::of(state.1.clone()) };
+                self.node.report_bgp(report, health).await?;
                 reported = Some(state);
             }
             sleep(POLL_INTERVAL).await;
@@ -131,7 +135,8 @@ impl Speaker<'_> {
     /// Reads the host's addresses. Returns whether a session was added.
     fn select_peers(&mut self) -> bool {
         let read = Interfaces::read();
-        self.address_error = read.as_ref().err().map(|error| format!("BGP: {error}"));
+        self.address_error =
+            read.as_ref().err().map(|error| Fault::from_error(code::BGP_SESSION_DOWN, error).within("BGP"));
         let Ok(interfaces) = read else { return false };
         let selected = interfaces.select(&self.bgp.peers, &self.config.nickname);
         self.interfaces.send_replace(interfaces);
@@ -183,7 +188,7 @@ impl Speaker<'_> {
         self.prefixes.sort_by_key(|prefix| prefix.kind);
     }
 
-    fn problems(&self, sessions: &[BgpSession], monitor: &Monitor, uptime: Duration) -> Vec<String> {
+    fn problems(&self, sessions: &[BgpSession], monitor: &Monitor, uptime: Duration) -> Vec<Fault> {
         let down = sessions.iter().filter_map(|session| {
             let cause = match session.state {
                 BgpState::Retrying => session.last_error.as_deref()?,
@@ -192,7 +197,8 @@ impl Speaker<'_> {
                 }
                 _ => return None,
             };
-            Some(format!("the BGP session with {} is down: {cause}", session.peer))
+            let error = format!("the BGP session with {} is down: {cause}", session.peer);
+            Some(Fault::from_error(code::BGP_SESSION_DOWN, error))
         });
         let all_established = !sessions.is_empty() && sessions.iter().all(|it| it.state == BgpState::Established);
         let unsent = [("ipv4", true), ("ipv6", false)].into_iter().filter(|(family, is_v4)| {
@@ -201,28 +207,28 @@ impl Speaker<'_> {
                 && self.prefixes.iter().any(|announced| announced.prefix.addr().is_ipv4() == *is_v4)
         });
         let unsent = unsent.map(|(family, _)| {
-            format!(
-                "no BGP session carries {family} routes; enable that family on the router and give the uplink such an address, or \
-                 remove its sources from --bgp-allow-unencrypted"
+            Fault::new(code::BGP_ROUTES_WITHHELD, format!("no BGP session carries {family} routes")).with_remedy(
+                "enable that family on the router and give the uplink such an address, or remove its sources from \
+                 --bgp-allow-unencrypted",
             )
         });
         let withheld = (self.is_withholding && !sessions.is_empty()).then(|| {
-            "BGP announces no Service addresses, because the service proxy has not installed its rules; resolve the proxy's \
-             problems in `meshctl status`"
-                .to_owned()
+            let cause = "BGP announces no Service addresses, because the service proxy has not installed its rules";
+            Fault::new(code::BGP_ROUTES_WITHHELD, cause).with_remedy("resolve the proxy's problems in `meshctl status`")
         });
-        let watches = monitor.health().faults.into_iter().map(|fault| format!("BGP: {fault}"));
+        let watches = monitor.health().faults.into_iter();
+        let watches = watches.map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error).within("BGP"));
         down.chain(unsent).chain(withheld).chain(watches).chain(self.address_error.clone()).collect()
     }
 
-    fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<String>)) -> Bgp {
+    fn report(&self, (sessions, problems): (Vec<BgpSession>, Vec<Fault>)) -> Bgp {
         let mut report = Bgp::default();
         (report.api, report.enabled) = (API_VERSION, true);
         if !sessions.is_empty() {
             report.prefixes.clone_from(&self.prefixes);
         }
         report.allowed_sources.clone_from(&self.bgp.access.service_sources);
-        (report.sessions, report.problems) = (sessions, problems);
+        (report.sessions, report.problems) = (sessions, texts(&problems));
         report
     }
 }

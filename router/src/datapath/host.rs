@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 
 use super::kernel::POD_LINK_PREFIX;
 use super::kernel::underlay::Underlay;
@@ -75,25 +76,23 @@ impl Host {
         true
     }
 
-    pub(crate) fn overlaps(&self) -> impl Iterator<Item = String> {
-        self.underlay
-            .overlaps
-            .iter()
-            .map(|overlap| format!("{overlap}; those addresses are unreachable from this node"))
+    pub(crate) fn overlaps(&self) -> impl Iterator<Item = Fault> {
+        self.underlay.overlaps.iter().map(|overlap| {
+            Fault::new(code::HOST_NETWORK_OVERLAP, format!("{overlap}; those addresses are unreachable from this node"))
+        })
     }
 
-    pub(crate) fn faults(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn faults(&self) -> impl Iterator<Item = Fault> {
         let misnamed = self.underlay.misnamed.iter().map(|name| {
-            format!(
-                "interface {name} is blocked because the prefix {POD_LINK_PREFIX} is reserved for pod links; rename it"
-            )
+            let cause =
+                format!("interface {name} is blocked because the prefix {POD_LINK_PREFIX} is reserved for pod links");
+            Fault::new(code::RESERVED_INTERFACE_NAME, cause).with_remedy("rename it")
         });
         let (mtu, max) = (self.mtu, self.underlay.pod_mtu());
-        misnamed.chain(
-            (mtu > max).then(|| {
-                format!("the pod MTU {mtu} is too large for the underlay; start meshd with --mtu {max} or less")
-            }),
-        )
+        misnamed.chain((mtu > max).then(|| {
+            Fault::new(code::MTU_TOO_LARGE, format!("the pod MTU {mtu} is too large for the underlay"))
+                .with_remedy(format!("start meshd with --mtu {max} or less"))
+        }))
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod prefixes;
 use std::net::SocketAddr;
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 
 use self::kernel::driver::{KernelEvent, KernelHealth};
 use self::kernel::native::NativeFlow;
@@ -41,9 +42,10 @@ pub(crate) fn record_news(events: &EventLog, news: KernelEvent) {
     }
 }
 
-pub(crate) fn fault(kernel: &KernelHealth, has_address: bool) -> Option<String> {
+pub(crate) fn fault(kernel: &KernelHealth, has_address: bool) -> Option<Fault> {
     if let Some(error) = &kernel.error {
-        return Some(format!("kernel: {error}"));
+        return Some(Fault::from_error(code::KERNEL_NOT_CONFIGURED, format!("kernel: {error}")));
     }
-    (!kernel.in_place || !kernel.usable && has_address).then(|| "routes and rules are not installed yet".to_owned())
+    (!kernel.in_place || !kernel.usable && has_address)
+        .then(|| Fault::new(code::KERNEL_NOT_CONFIGURED, "routes and rules are not installed yet"))
 }

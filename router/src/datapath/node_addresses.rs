@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_wire::PeerId;
 use meshwork_wire::host::{HostRecord, Hosts};
 
@@ -125,18 +126,20 @@ impl NodeAddresses {
     }
 
     /// Names the live peers that node encryption does not cover.
-    pub(crate) fn fault(&self, mesh: &Mesh) -> Option<String> {
+    pub(crate) fn fault(&self, mesh: &Mesh) -> Option<Fault> {
         // A peer without a record is still joining.
         let is_live = |peer: &PeerId| !mesh.is_dead_or_unknown(*peer) && mesh.record(*peer).is_some();
         let mut live = self.uncovered.iter().copied().filter(is_live);
         let names: Vec<String> = live.by_ref().take(MAX_NAMED_PEERS).map(|peer| mesh.label(peer)).collect();
         let others = if live.next().is_some() { " and others" } else { "" };
         (!names.is_empty()).then(|| {
-            format!(
-                "cannot encrypt traffic to the host addresses of {}{others}: node encryption is off there, or the nodes \
-                 have no unique addresses of the same IP family; give every node --node-encryption and a unique address",
+            let cause = format!(
+                "cannot encrypt traffic to the host addresses of {}{others}: node encryption is off there, or the \
+                 nodes have no unique addresses of the same IP family",
                 names.join(", ")
-            )
+            );
+            Fault::new(code::NODE_ENCRYPTION_INCOMPLETE, cause)
+                .with_remedy("give every node --node-encryption and a unique address")
         })
     }
 }
@@ -168,7 +171,7 @@ mod tests {
             net.publish::<Hosts>(peer, &(), &HostRecord { addresses: vec![host_address(address)], encrypts });
             nodes.reload(&net.mesh, peer);
             nodes.desired(&net.mesh);
-            let names_peer = nodes.fault(&net.mesh).map(|fault| fault.contains(&net.mesh.label(peer)));
+            let names_peer = nodes.fault(&net.mesh).map(|fault| fault.text.contains(&net.mesh.label(peer)));
             assert_eq!(names_peer, (!is_covered).then_some(true), "{address} {encrypts}");
         }
         net.unlink(peer);

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{Connection, ConnectionState, Direction, Path, TcpConnection, TcpFallback};
 use meshwork_credentials::address::is_private;
 use meshwork_identity::MAX_MEMBERS;
@@ -79,8 +80,10 @@ impl Fallback {
     }
 
     /// Why the listener does not work and, on a node without links, why TCP does not either.
-    pub(crate) fn faults(&self, has_links: bool) -> impl Iterator<Item = String> {
+    pub(crate) fn faults(&self, has_links: bool) -> impl Iterator<Item = Fault> {
         let error = self.planner.attempts().find_map(|(_, attempt)| attempt.error.as_ref()).filter(|_| !has_links);
-        error.map(|error| format!("the TCP fallback failed: {error}")).into_iter().chain(self.fault.clone())
+        let errors =
+            error.map(|error| format!("the TCP fallback failed: {error}")).into_iter().chain(self.fault.clone());
+        errors.map(|error| Fault::from_error(code::TCP_FALLBACK_FAILED, error))
     }
 }

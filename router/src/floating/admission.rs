@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{API_VERSION, FloatingAddress, FloatingAddresses, FloatingPod};
 use meshwork_api::quota::{Overflow, may_hold};
 use meshwork_gossip::limits::ENTRY_OVERHEAD;
@@ -150,25 +151,29 @@ impl Floating {
     }
 
     /// Why floating addresses that this node declares or reserves do not work everywhere.
-    pub(crate) fn faults(&self, context: Context<'_>, allocator: &Allocator) -> BTreeSet<String> {
+    pub(crate) fn faults(&self, context: Context<'_>, allocator: &Allocator) -> BTreeSet<Fault> {
         let of_pod = |pod| self.readiness(context, pod).and_then(|()| check_pools(allocator, pod)).err();
         let errors = self.state.local.committed().filter_map(of_pod).chain(self.socket_error.clone());
         let is_tenants =
             |address: &Ipv4Addr| self.state.table.declarers(*address).all(|(_, scope, _)| !scope.namespace.is_empty());
         let unpublished = Vec::from_iter(self.unpublished.iter().filter(|address| !is_tenants(address)));
         let unpublished = unpublished.first().map(|address| {
-            format!(
-                "cannot publish {} floating address(es), such as {address}: this node's gossip entries are at their size \
-                 limit; run fewer pods on it, or declare fewer addresses in its blocks",
+            let cause = format!(
+                "cannot publish {} floating address(es), such as {address}: this node's gossip entries are at their \
+                 size limit",
                 unpublished.len()
-            )
+            );
+            Fault::new(code::GOSSIP_QUOTA_FULL, cause)
+                .with_remedy("run fewer pods on it, or declare fewer addresses in its blocks")
         });
         let declared = self.state.local.committed().find_map(|pod| pod.addresses.first());
         let unreachable = declared.and_then(|address| {
             let peer = context.mesh.label(older_member(context.mesh)?);
-            Some(format!("{peer} runs an older release and cannot reach the floating address {address}; upgrade it"))
+            let cause = format!("{peer} runs an older release and cannot reach the floating address {address}");
+            Some(Fault::new(code::PEER_INCOMPATIBLE, cause).with_remedy("upgrade it"))
         });
-        errors.map(|error| error.to_string()).chain(unpublished).chain(unreachable).chain(self.files.faults()).collect()
+        let errors = errors.map(|error| Fault::from_error(code::FLOATING_ADDRESS_FAILED, error));
+        errors.chain(unpublished).chain(unreachable).chain(self.files.faults()).collect()
     }
 
     /// Remembers one pod per namespace that got [`FloatingError::OverShare`].

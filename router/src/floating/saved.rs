@@ -9,6 +9,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_sys::file::{self, Durability};
 use meshwork_wire::frame;
 use serde::{Deserialize, Serialize};
@@ -79,13 +80,14 @@ impl Files {
     }
 
     /// Reports each damaged file until it is deleted.
-    pub(super) fn faults(&self) -> impl Iterator<Item = String> {
+    pub(super) fn faults(&self) -> impl Iterator<Item = Fault> {
         self.damaged.iter().filter(|path| path.exists()).map(|path| {
-            format!(
-                "cannot read the saved floating addresses: the file is damaged and was kept as {}; attach the pods that \
-                 `meshctl floating` no longer lists again, then delete it",
+            let cause = format!(
+                "cannot read the saved floating addresses: the file is damaged and was kept as {}",
                 path.display()
-            )
+            );
+            Fault::new(code::FLOATING_ADDRESS_FAILED, cause)
+                .with_remedy("attach the pods that `meshctl floating` no longer lists again, then delete it")
         })
     }
 

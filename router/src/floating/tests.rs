@@ -192,7 +192,7 @@ fn a_damaged_file_is_kept_and_reported_until_it_is_deleted() {
     assert_eq!(start().faults().count(), 0);
     std::fs::write(path("durable"), [0xff; 3]).unwrap();
     let processes = [start(), start()];
-    assert!(processes.iter().all(|files| files.faults().any(|fault| fault.contains("durable.damaged"))));
+    assert!(processes.iter().all(|files| files.faults().any(|fault| fault.text.contains("durable.damaged"))));
     assert_eq!(std::fs::read(path("durable.damaged")).unwrap(), [0xff; 3]);
     std::fs::remove_file(path("durable.damaged")).unwrap();
     assert_eq!(processes[1].faults().count(), 0);

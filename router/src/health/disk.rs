@@ -9,13 +9,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_state::StateError;
 use meshwork_sys::disk::{Space, space};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::node::NodeHandle;
-use crate::observe::health::Measurement;
+use crate::observe::health::TaskReport;
 use crate::store::Store;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -82,7 +83,9 @@ pub(crate) async fn watch(directory: PathBuf, store: Store, node: NodeHandle) {
             let fault = outcome.unwrap_or_else(|_| Some(stalled().to_string()));
             if fault != published {
                 published.clone_from(&fault);
-                if node.report_health(Measurement::DiskFault(fault)).await.is_err() {
+                let fault = fault.map(|error| Fault::from_error(code::DISK_UNWRITABLE, error));
+                let report = TaskReport { is_outage: fault.is_some(), ..TaskReport::of(fault) };
+                if node.report_health("disk", report).await.is_err() {
                     return;
                 }
             }

@@ -9,6 +9,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_sys::netlink::Netlink;
 
 use super::firewall::{Firewall, Hook, Interface, Transit};
@@ -30,7 +31,7 @@ pub(super) struct Egress {
     clean: Option<u32>,
     next: Option<Instant>,
     suspected: bool,
-    fault: Option<String>,
+    fault: Option<Fault>,
 }
 
 impl Egress {
@@ -52,7 +53,7 @@ impl Egress {
     }
 
     /// Returns the fault, if two listings in a row showed it. One alone may have caught a firewall in mid-reload.
-    pub(super) fn check(&mut self, generation: Option<u32>) -> Option<String> {
+    pub(super) fn check(&mut self, generation: Option<u32>) -> Option<Fault> {
         let started = Instant::now();
         // iptables-legacy has no generation number.
         let has_legacy = self.legacy.any();
@@ -67,21 +68,23 @@ impl Egress {
         self.fault.clone()
     }
 
-    fn find_fault(&self) -> Option<String> {
+    fn find_fault(&self) -> Option<Fault> {
         let uplink = ipv4_uplink();
         if uplink.is_none() && self.native.is_empty() {
             return None;
         }
         let firewall = Firewall::read();
         match uplink.and_then(|uplink| firewall.certain_cause(&transits(uplink))) {
-            Some(cause) => Some(format!("pods cannot reach the outside: {cause}")),
+            Some(cause) => {
+                Some(Fault::from_error(code::FORWARDING_BLOCKED, cause).within("pods cannot reach the outside"))
+            }
             None => self.native.iter().find_map(|flow| native_fault(&firewall, *flow)),
         }
     }
 }
 
 /// The usual remedy, accepting everything from pod links, would defeat a rule that keeps pods from private networks.
-fn native_fault(firewall: &Firewall, flow: NativeFlow) -> Option<String> {
+fn native_fault(firewall: &Firewall, flow: NativeFlow) -> Option<Fault> {
     let links = Netlink::connect().ok()?.links().ok()?;
     let name = links.into_iter().find(|link| link.index == flow.interface)?.name;
     let (local, remote) = ((Interface::Pod, flow.source), (Interface::named(&name)?, flow.destination));
@@ -90,9 +93,12 @@ fn native_fault(firewall: &Firewall, flow: NativeFlow) -> Option<String> {
         let (source, destination) = (SocketAddr::new(client, CLIENT_PORTS.start), SocketAddr::new(server, HTTPS));
         let packet = Packet { protocol: Protocol::Tcp, phase: Phase::Request, source, destination };
         let chain = firewall.dropping_chain(&Transit { hook: Hook::Forward, from, to, packet })?;
-        Some(format!(
-            "pods cannot {verb} natively routed peers: packets from {client} to {server} through {name} are dropped by \
-             {chain}; accept traffic between the pod ranges at the top of that chain, or turn off --native-routing"
+        let cause = format!(
+            "pods cannot {verb} natively routed peers: packets from {client} to {server} through {name} are dropped \
+             by {chain}"
+        );
+        Some(Fault::new(code::FORWARDING_BLOCKED, cause).with_remedy(
+            "accept traffic between the pod ranges at the top of that chain, or turn off --native-routing",
         ))
     })
 }

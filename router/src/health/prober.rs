@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::health::PROBE_COUNTER;
 use meshwork_sys::netlink::{firewall_counters, firewall_generation};
 use tokio::runtime::Handle;
@@ -19,7 +20,7 @@ use super::round::{CLIENT_PORTS, Check, Round, Stage};
 use crate::datapath::kernel::probe::{ProbeAddresses, ProbeLink, ProbeLinkError, has_ipv6};
 use crate::datapath::kernel::{POLICY_TABLE, TUN_NAME};
 use crate::node::{NodeGone, NodeHandle};
-use crate::observe::health::Measurement;
+use crate::observe::health::TaskReport;
 
 /// The pause between rounds. With the attempts and [`DIAGNOSIS_TIMEOUT`], a fault is reported within 8 s.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -77,7 +78,7 @@ struct Prober {
     firewall: Firewall,
     listed: Option<Instant>,
     egress: Egress,
-    egress_fault: Option<String>,
+    egress_fault: Option<Fault>,
     /// The nftables generation at the latest plan.
     generation: Option<u32>,
     /// The checks of the previous round, if the node was told that it found no fault.
@@ -133,7 +134,7 @@ impl Prober {
             if failed.is_empty() && !checks.is_empty() { self.egress.check(self.generation) } else { None };
         if egress_fault != self.egress_fault {
             self.egress_fault.clone_from(&egress_fault);
-            self.runtime.block_on(self.node.report_health(Measurement::EgressFault(egress_fault)))?;
+            self.runtime.block_on(self.node.report_health("egress", TaskReport::of(egress_fault)))?;
         }
         self.failed = failed;
         Ok(if checks.is_empty() { ATTEMPT_TIMEOUT } else { INTERVAL })
@@ -181,7 +182,10 @@ impl Prober {
     }
 
     fn publish(&self, Findings { steps, is_outage, blocked_port }: Findings) -> Result<(), NodeGone> {
-        self.runtime.block_on(self.node.report_health(Measurement::Probe { steps, is_outage, blocked_port }))
+        let failed = steps.iter().filter(|step| !step.good);
+        let faults = failed.map(|step| Fault::from_error(code::PROBE_FAILED, &step.found)).chain(blocked_port);
+        let report = TaskReport { is_outage, ..TaskReport::of(faults) };
+        self.runtime.block_on(self.node.report_probe(steps, report))
     }
 }
 

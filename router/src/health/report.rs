@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::health::PROBE_LINK;
 use meshwork_api::install::Step;
 
@@ -10,7 +11,6 @@ use super::firewall::{Firewall, Hook, Interface, Transit};
 use super::packet::{Packet, Phase, Protocol};
 use super::round::{CLIENT_PORTS, Check, Stage};
 use crate::datapath::kernel::probe::ProbeLinkError;
-use crate::observe::health::BLOCKED_PORT;
 
 const STAGES: [(Stage, &str, &str); 3] = [
     (Stage::Forward, "forward", "between pods on this node"),
@@ -26,7 +26,7 @@ pub(super) struct Findings {
     /// make every node of a cluster unschedulable.
     pub(super) is_outage: bool,
     /// The chain that keeps an isolated node from its peers.
-    pub(super) blocked_port: Option<String>,
+    pub(super) blocked_port: Option<Fault>,
 }
 
 impl Findings {
@@ -107,7 +107,7 @@ fn hooks((packet, from, to): (Packet, Interface, Interface)) -> impl Iterator<It
 }
 
 /// The peers may simply be down, so only a chain that certainly drops the port is named.
-fn blocked_port(port: u16, firewall: &Firewall) -> Option<String> {
+fn blocked_port(port: u16, firewall: &Firewall) -> Option<Fault> {
     let both_directions = |any: IpAddr| {
         let end = SocketAddr::new(any, port);
         let packet = Packet { protocol: Protocol::Udp, phase: Phase::Request, source: end, destination: end };
@@ -117,5 +117,6 @@ fn blocked_port(port: u16, firewall: &Firewall) -> Option<String> {
     let ipv6 = super::egress::ipv4_uplink().is_none().then_some(Ipv6Addr::UNSPECIFIED.into());
     let packets = [Ipv4Addr::UNSPECIFIED.into()].into_iter().chain(ipv6).flat_map(both_directions);
     let cause = firewall.certain_cause(&packets.flat_map(hooks).collect::<Vec<_>>())?;
-    Some(format!("{BLOCKED_PORT} {port}: {cause}"))
+    let error = format!("the host firewall blocks mesh traffic on UDP port {port}: {cause}");
+    Some(Fault::from_error(code::PORT_BLOCKED, error))
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meshwork_api::event::{EventKind, LeaseRef};
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{IpamState, IpamSummary};
 use meshwork_ipam::{LeaseRequest, NODE_SANDBOX};
 
@@ -95,16 +96,17 @@ impl OwnAddress {
     }
 
     /// Why the node cannot lease addresses, or has none.
-    pub(crate) fn faults(&self, ipam: &IpamSummary) -> Vec<String> {
+    pub(crate) fn faults(&self, ipam: &IpamSummary) -> Vec<Fault> {
         let is_expected = ipam.state == IpamState::Ready || self.is_draining && ipam.state == IpamState::Waiting;
-        let mut faults = Vec::from_iter((!is_expected).then(|| format!("addresses: {}", ipam.reason)));
+        let code = if ipam.state == IpamState::Conflict { code::IPAM_CONFLICT } else { code::IPAM_WAITING };
+        let mut faults = Vec::from_iter((!is_expected).then(|| Fault::new(code, &ipam.reason).within("addresses")));
         if self.is_draining {
             faults.push(
-                "`meshctl drain` took this node out of service; run `meshctl drain --cancel` to use it again"
-                    .to_owned(),
+                Fault::new(code::DRAINED, "`meshctl drain` took this node out of service")
+                    .with_remedy("run `meshctl drain --cancel` to use it again"),
             );
         } else if self.addresses.is_empty() {
-            faults.push("this node has no overlay address yet".to_owned());
+            faults.push(Fault::new(code::NO_OVERLAY_ADDRESS, "this node has no overlay address yet"));
         }
         faults
     }

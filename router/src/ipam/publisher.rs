@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::quota::{Overflow, divide};
 use meshwork_gossip::PublishError;
 use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
@@ -153,10 +154,11 @@ impl Publisher {
         self.overflows.clone()
     }
 
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         (self.without_namespace > 0).then(|| {
             let pods = counted(self.without_namespace, "pod");
-            format!("cannot publish {pods}: this node's gossip quota is full; run fewer pods here or use fewer labels")
+            Fault::new(code::GOSSIP_QUOTA_FULL, format!("cannot publish {pods}: this node's gossip quota is full"))
+                .with_remedy("run fewer pods here or use fewer labels")
         })
     }
 }

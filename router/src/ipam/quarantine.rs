@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 use meshwork_ipam::Lease;
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{PodKey, Pods};
@@ -76,14 +77,18 @@ fn pods(view: &View) -> impl Iterator<Item = (&Lease, (IpAddr, PeerId))> {
     leases.filter_map(|lease| Some((lease, view.lost(&lease.name)?)))
 }
 
-pub(super) fn faults(mesh: &Mesh, view: &View) -> Vec<String> {
+pub(super) fn faults(mesh: &Mesh, view: &View) -> Vec<Fault> {
     let listed = pods(view).take(MAX_LISTED).map(|(lease, (address, owner))| {
         let (pod, owner) = (pod_name(&lease.name, &lease.pod.namespace, &lease.pod.name), mesh.nickname_or_id(owner));
-        format!("pod {pod} is quarantined because {address} now belongs to {owner}; restart the pod")
+        let cause = format!("pod {pod} is quarantined because {address} now belongs to {owner}");
+        Fault::new(code::POD_QUARANTINED, cause).with_remedy("restart the pod")
     });
     let more = pods(view).skip(MAX_LISTED).count();
     listed
-        .chain((more > 0).then(|| format!("{} in quarantine; see `meshctl ipam`", counted(more, "more pod"))))
+        .chain((more > 0).then(|| {
+            Fault::new(code::POD_QUARANTINED, format!("{} in quarantine", counted(more, "more pod")))
+                .with_remedy("see `meshctl ipam`")
+        }))
         .collect()
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{API_VERSION, Ipam, IpamPeer, IpamState, IpamSummary, Lease, PeerState, Witness};
 use meshwork_ipam::{Ownership, StatusState};
 use meshwork_wire::PeerId;
@@ -50,11 +51,14 @@ pub(crate) fn details(mesh: &Mesh, view: &View, summary: IpamSummary, leases: Ve
     Ipam { api: API_VERSION, summary, peers, witnesses, leases }
 }
 
-pub(crate) fn faults(mesh: &Mesh, view: &View) -> Vec<String> {
+pub(crate) fn faults(mesh: &Mesh, view: &View) -> Vec<Fault> {
     let mut faults = super::quarantine::faults(mesh, view);
     if view.status.malformed > 0 {
         let (blocks, range) = (counted(view.status.malformed, "address block"), mesh.config().range4);
-        faults.push(format!("other nodes own {blocks} outside {range}; start every node with the same --ipam-range"));
+        faults.push(
+            Fault::new(code::RANGE_MISMATCH, format!("other nodes own {blocks} outside {range}"))
+                .with_remedy("start every node with the same --ipam-range"),
+        );
     }
     faults
 }

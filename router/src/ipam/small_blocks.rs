@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Store, StoreId};
 
@@ -62,11 +63,11 @@ pub(crate) fn older_member(mesh: &Mesh) -> Option<PeerId> {
 }
 
 /// Reports an older member that joined after a claim or a pool had split a block, and so ignores that block.
-pub(crate) fn fault(mesh: &Mesh, view: &View) -> Option<String> {
+pub(crate) fn fault(mesh: &Mesh, view: &View) -> Option<Fault> {
     let max_len = mesh.config().range4.prefix_len() + MAX_BLOCKS_LOG2;
     let small = view.ownership.get(&mesh.me())?.iter().find(|block| block.prefix_len() > max_len)?;
     let peer = mesh.label(older_member(mesh)?);
-    Some(format!(
-        "{peer} runs an older release and cannot route {small}, which a fixed address or a pool split off; upgrade it"
-    ))
+    let cause =
+        format!("{peer} runs an older release and cannot route {small}, which a fixed address or a pool split off");
+    Some(Fault::new(code::PEER_INCOMPATIBLE, cause).with_remedy("upgrade it"))
 }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use ipnet::{IpNet, Ipv4Net};
+use meshwork_api::fault::{Fault, code};
 use meshwork_wire::PeerId;
 use meshwork_wire::record::{Store, StoreId};
 
@@ -145,17 +146,19 @@ impl Mesh {
     }
 
     /// Explains why a peer refuses this node, if that peer has bound this cluster to other ranges.
-    pub(super) fn range_refusal(&self) -> Option<String> {
+    pub(super) fn range_refusal(&self) -> Option<Fault> {
         let Config { cluster, range4, .. } = self.config();
         self.reachable().find_map(|(peer, _)| {
             let bound = self.gossip().get::<BoundRanges>(peer, cluster)?;
-            (self.is_in_other_cluster(peer) && !bound.is_empty() && !bound.iter().any(|range| range.contains(range4))).then(|| {
-                format!(
-                    "{} refuses this node: its range {range4} is not among those of cluster {cluster} ({}); correct --ipam-range",
-                    self.label(peer),
-                    list(bound.into_iter().map(IpNet::V4))
-                )
-            })
+            (self.is_in_other_cluster(peer) && !bound.is_empty() && !bound.iter().any(|range| range.contains(range4)))
+                .then(|| {
+                    let cause = format!(
+                        "{} refuses this node: its range {range4} is not among those of cluster {cluster} ({})",
+                        self.label(peer),
+                        list(bound.into_iter().map(IpNet::V4))
+                    );
+                    Fault::new(code::RANGE_REFUSED, cause).with_remedy("correct --ipam-range")
+                })
         })
     }
 

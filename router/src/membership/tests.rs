@@ -1,3 +1,4 @@
+use meshwork_api::fault::texts;
 use meshwork_identity::Secret;
 use meshwork_wire::record::{RemovalRecord, Removals as RemovalsStore};
 
@@ -135,10 +136,13 @@ fn a_removal_applies_only_while_the_peer_is_unreachable() {
 fn isolation_names_the_lost_peer() {
     let mut net = Fixture::new(&[]);
     let peer = net.join(2, &[]);
-    assert_eq!(faults::all(net.now, &net.mesh, &[]), [""; 0]);
+    assert_eq!(texts(&faults::all(net.now, &net.mesh, &[])), [""; 0]);
     net.unlink(peer);
     let later = net.mesh.gossip().member(peer).unwrap().since + Duration::from_secs(2);
-    assert_eq!(faults::all(later, &net.mesh, &[]), ["no other node can be reached: lost contact with h2 2 s ago"]);
+    assert_eq!(
+        texts(&faults::all(later, &net.mesh, &[])),
+        ["no other node can be reached: lost contact with h2 2 s ago"]
+    );
 }
 
 #[test]

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::event::{Event, PodChange};
 use meshwork_api::health::ProbeReport;
+use meshwork_api::install::Step;
 use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
 use meshwork_api::service_proxy::ProxySummary;
-use meshwork_api::vpc::VpcRoutes;
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
@@ -38,7 +38,7 @@ use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
 use crate::observe::events::Watcher;
-use crate::observe::health::Measurement;
+use crate::observe::health::TaskReport;
 use crate::observe::work::Work;
 use crate::paths;
 use crate::paths::Permitted;
@@ -152,18 +152,15 @@ impl NodeHandle {
             find_node(&node.mesh, &name).map(|id| node.mesh.peer_name(id));
 
         fn status() -> model::Status = node.status();
+        fn status_report() -> model::StatusReport = node.status_report();
         fn readiness() -> (model::Status, bool) =
-            (node.status(), node.blocks_rollout() || node.health.service_proxy.blocks_rollout);
-        fn warnings() -> Vec<String> = node.warnings();
-        fn overflows() -> Vec<meshwork_api::quota::Overflow> = node.overflows();
-        fn service_proxy() -> Option<ProxySummary> = node.health.service_proxy.summary.clone();
-        fn metrics() -> (model::Status, model::PathsReport, Option<MetricsSnapshot>, Work) =
-            (node.status(), node.paths_report(), node.names_counted(), node.work());
-        fn encrypts_node_traffic() -> bool = node.node_addresses.encrypts();
+            (node.status(), node.blocks_rollout());
+        fn metrics() -> (model::StatusReport, model::PathsReport, Option<MetricsSnapshot>, Work) =
+            (node.status_report(), node.paths_report(), node.names_counted(), node.work());
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
-        fn bgp() -> Arc<model::Bgp> = node.health.bgp();
+        fn bgp() -> Arc<model::Bgp> = Arc::clone(&node.health.bgp);
         fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_heard_of_others();
         fn own_prefixes() -> OwnPrefixes = own_prefixes(node);
         fn is_in_pod_range(address: IpAddr) -> bool =
@@ -179,10 +176,14 @@ impl NodeHandle {
         fn commit_floating(new: Declaration) -> Result<(), FloatingError> =
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
-        fn datapath_workers() -> usize = node.io.tunnel.workers();
-        fn vpc_routes() -> Option<VpcRoutes> = VpcRoutes::read(&node.mesh.config().socket);
-        fn health() -> ProbeReport = node.health.report();
-        fn report_health(measurement: Measurement) -> () = node.health.update(measurement);
+        fn health() -> ProbeReport = ProbeReport::new(node.health.probe_steps.clone());
+        fn report_health(task: &'static str, report: TaskReport) -> () = node.health.update(task, report);
+        fn report_probe(steps: Vec<Step>, report: TaskReport) -> () =
+            { node.health.probe_steps = steps; node.health.update("probe", report) };
+        fn report_bgp(state: Arc<model::Bgp>, report: TaskReport) -> () =
+            { node.health.bgp = state; node.health.update("BGP", report) };
+        fn report_proxy(summary: ProxySummary, report: TaskReport) -> () =
+            { node.health.service_proxy = Some(summary); node.health.update("service proxy", report) };
         fn probe_targets() -> ProbeTargets = node.probe_targets();
         fn events() -> Vec<Event> = node.events();
         fn watch_events() -> (EventClock, Watcher<Event>) = node.watch_events();
@@ -220,22 +221,18 @@ impl NodeHandle {
             node.native.probe_now(Instant::now(), peer) || node.vxlan.probe_now(Instant::now(), peer);
         fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.native.last_probe(peer).or_else(|| node.vxlan.last_probe(peer));
         fn native_report() -> Option<model::NativeRouting> = node.native.report();
-        fn native_routing() -> Option<model::NativeSummary> = node.native.summary();
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
         fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
             node.io.netlink.all_addresses().map(|all| all.iter().map(|(_, address)| address.net.addr()).collect());
         fn relay_limit() -> u32 = node.mesh.config().relay_limit;
         fn inbound_probes() -> InboundProbes = node.io.control_queue.inbound_probes().clone();
-        fn tcp_fallback() -> model::TcpFallback = node.fallback.report(&node.mesh);
         fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
         fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
 
         fn keyring_peers() -> PeerView = PeerView::new(&node.mesh, node.peering.neighbour_addresses());
         fn watch_keyring_peers() -> Arc<Notify> = node.io.keyring_peers_changed.watch();
         fn changed_keyring_peers() -> PeerView = node.io.keyring_peers_changed.take(&node.mesh);
-        fn key_ids() -> Vec<String> =
-            node.mesh.trust().secrets().iter().map(|secret| data_encoding::HEXLOWER.encode(&secret.key_id())).collect();
         fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
         fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);

@@ -216,8 +216,8 @@ impl Node {
             self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
             self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
-            let (ready, reasons) = (self.is_ready(&kernel, &ipam), self.reasons(&kernel, &ipam));
-            self.health.record_status(events, &self.mesh.config().nickname, ready, &reasons);
+            let (ready, faults) = (self.is_ready(&kernel, &ipam), self.faults(&kernel, &ipam));
+            self.health.record_status(events, &self.mesh.config().nickname, ready, &faults);
             self.schedule.sampled(now, start.elapsed(), ready);
         }
     }

@@ -1,12 +1,14 @@
-//! The node's health, counters and events, collected from all components. The public methods keep their released names.
+//! The node's health, counters and events, collected from all components.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use meshwork_api::event::Event;
-use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerState};
+use meshwork_api::fault::{Fault, code, texts};
+use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerState, StatusReport};
 use meshwork_api::quota::Overflow;
 use meshwork_api::vpc::VpcRoutes;
+use meshwork_kubernetes::SidecarReport;
 use meshwork_wire::record::Encryption;
 
 use super::{EventClock, Node};
@@ -15,24 +17,48 @@ use crate::datapath::kernel::probe::ProbeAddresses;
 use crate::datapath::{self, ProbeTargets};
 use crate::membership;
 use crate::observe::events::Watcher;
+use crate::observe::health::sort_causes_first;
 use crate::observe::work::Work;
 use crate::{dns, floating, ipam};
 
 /// Status and events.
 impl Node {
-    /// `GET /v1/status`
+    /// The core of `GET /v1/status`.
     pub fn status(&self) -> model::Status {
+        self.summary().status
+    }
+
+    /// `GET /v1/status`
+    pub(super) fn status_report(&self) -> StatusReport {
+        let mut report = self.summary();
+        report.node_encryption = Some(self.node_addresses.encrypts());
+        report.datapath_workers = Some(self.io.tunnel.workers());
+        report.tcp_fallback = Some(self.fallback.report(&self.mesh));
+        report.service_proxy.clone_from(&self.health.service_proxy);
+        report.bgp = self.health.bgp.summary();
+        report.native_routing = self.native.summary();
+        report.vpc_routes = VpcRoutes::read(&self.mesh.config().socket);
+        report.overflows = self.overflows();
+        report.warnings = self.warnings(&report.overflows);
+        let secrets = self.mesh.trust().secrets().iter();
+        report.key_ids = secrets.map(|secret| data_encoding::HEXLOWER.encode(&secret.key_id())).collect();
+        report.policy_controller = Some(self.io.policy.expects_controller());
+        report
+    }
+
+    /// The report without optional features and warnings, which readiness probes do not need.
+    fn summary(&self) -> StatusReport {
         let (config, kernel) = (self.mesh.config(), self.io.kernel.health());
         let ipam = self.ipam_summary();
         let ready = self.is_ready(&kernel, &ipam);
-        let reasons = self.reasons(&kernel, &ipam);
+        let faults = self.faults(&kernel, &ipam);
         let peers = self.peers().peers;
         let reached = peers.iter().filter(|peer| peer.state == PeerState::Alive && peer.refused.is_empty());
-        model::Status {
+        let mut report = StatusReport::from(model::Status {
             api: API_VERSION,
-            healthy: ready && reasons.is_empty(),
+            healthy: ready && faults.is_empty(),
             ready,
-            reasons,
+            reasons: texts(&faults),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: self.process.started.elapsed().as_secs_f64(),
             peer: self.peer_name(self.mesh.me()),
@@ -57,72 +83,86 @@ impl Node {
             drops: self.drops(),
             clear_blocked_packets: kernel.clear_blocked,
             wire: self.self_test.report(),
-        }
+        });
+        let dead = peers.into_iter().filter(|peer| peer.state == PeerState::Dead);
+        report.dead_peers = dead.map(|peer| model::PeerName { id: peer.id, nickname: peer.nickname }).collect();
+        report.dead_peers.sort_by(|one, other| one.nickname.cmp(&other.nickname));
+        report.faults = faults;
+        report
     }
 
     /// Kernel objects are in place, the host forwards pod traffic and addresses can be leased. During an ownership conflict
     /// the node still leases its undisputed addresses.
     pub fn is_ready(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> bool {
         let can_lease = matches!(ipam.state, IpamState::Ready | IpamState::Conflict);
-        kernel.usable && can_lease && !self.own.addresses().is_empty() && !self.health.is_outage()
+        let is_outage = self.health.reports().any(|report| report.is_outage);
+        kernel.usable && can_lease && !self.own.addresses().is_empty() && !is_outage
     }
 
     /// A Kubernetes watch has not worked since its process started. This fails only the readiness probe: pods can still start.
     pub(super) fn blocks_rollout(&self) -> bool {
-        self.io.dns.iter().any(|dns| dns.blocks_rollout()) || self.sidecar_health().blocks_rollout
+        self.io.dns.iter().any(|dns| dns.blocks_rollout())
+            || self.sidecar().health.blocks_rollout
+            || self.health.reports().any(|report| report.blocks_rollout)
     }
 
-    fn sidecar_health(&self) -> meshwork_kubernetes::Health {
-        meshwork_kubernetes::Health::of_sidecar(&self.mesh.config().socket)
+    fn sidecar(&self) -> SidecarReport {
+        SidecarReport::read(&self.mesh.config().socket).unwrap_or_default()
     }
 
     /// Problems that do not make the node unhealthy.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let sidecar = meshwork_kubernetes::Health::warnings_of_sidecar(&self.mesh.config().socket);
-        let sidecar = sidecar.iter().map(|warning| format!("mesh-cluster: {warning}"));
+    fn warnings(&self, overflows: &[Overflow]) -> Vec<String> {
+        let sidecar = self.sidecar().warnings.into_iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(self.mesh.binding_warnings())
             .chain(self.rpc.warning(&self.mesh))
             .chain(self.subnets.warnings(&self.mesh))
-            .chain(Overflow::warnings(&self.overflows()))
+            .chain(self.health.reports().flat_map(|report| report.warnings.clone()))
+            .chain(Overflow::warnings(overflows))
             .collect()
     }
 
     /// Objects beyond their namespace's share of a quota. They are not faults, or any tenant could make the node unhealthy.
-    pub(super) fn overflows(&self) -> Vec<Overflow> {
+    fn overflows(&self) -> Vec<Overflow> {
         let of_pods = [self.publisher.overflows(), self.labels.overflows(), self.subscriptions.overflows()];
-        let of_services = [self.exports.overflows(), self.registry.overflows(), self.health.overflows()];
+        let of_tasks = self.health.reports().flat_map(|report| report.overflows.clone()).collect();
+        let of_services = [self.exports.overflows(), self.registry.overflows(), of_tasks];
         let of_dns = self.io.dns.as_deref().map(meshwork_dns::Dns::overflows).unwrap_or_default();
         [of_pods.concat(), of_dns, self.floating.overflows(Instant::now()), of_services.concat()].concat()
     }
 
-    /// Why the node is unhealthy. A missing link comes first, because it also causes missing addresses.
-    pub(super) fn reasons(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<String> {
-        let mut reasons = Vec::from_iter(self.peering.fault());
-        reasons.extend(self.fallback.faults(reasons.is_empty()));
-        reasons.extend(self.peering.capacity_fault(Instant::now()));
-        reasons.extend(self.own.faults(ipam));
-        reasons.extend(self.health.faults().chain(self.self_test.fault()));
-        reasons.extend(ipam::report::faults(&self.mesh, &self.io.allocator.view()));
-        reasons.extend(datapath::fault(kernel, !self.own.addresses().is_empty()));
-        reasons.extend(self.host.overlaps());
-        reasons.extend(self.io.dns.iter().flat_map(|dns| dns.status().faults));
-        reasons.extend(self.sidecar_health().faults.iter().map(|fault| format!("mesh-cluster: {fault}")));
-        reasons.extend(VpcRoutes::reasons(&self.mesh.config().socket));
-        reasons.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
+    /// Why the node is unhealthy.
+    pub(super) fn faults(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<Fault> {
+        let mut faults = Vec::from_iter(self.peering.fault());
+        faults.extend(self.fallback.faults(faults.is_empty()));
+        faults.extend(self.peering.capacity_fault(Instant::now()));
+        faults.extend(self.own.faults(ipam));
+        faults.extend(self.health.reports().flat_map(|report| report.faults.clone()).chain(self.self_test.fault()));
+        faults.extend(ipam::report::faults(&self.mesh, &self.io.allocator.view()));
+        faults.extend(datapath::fault(kernel, !self.own.addresses().is_empty()));
+        faults.extend(self.host.overlaps());
+        faults.extend(self.io.dns.iter().flat_map(|dns| dns.faults()));
+        faults.extend(sidecar_faults(self.sidecar()));
+        let vpc_errors = VpcRoutes::reasons(&self.mesh.config().socket);
+        faults.extend(vpc_errors.map(|error| Fault::from_error(code::VPC_ROUTES_FAILED, error)));
+        faults.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
         let unknown = self.mesh.config().meaningless.iter();
-        reasons.extend(unknown.map(|name| format!("unknown variable {name}; `meshd --help` lists the settings")));
-        reasons.extend(self.host.faults().chain(self.rollback.fault()));
-        reasons.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
-        reasons.extend(self.path_monitor.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
-        reasons.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
-        reasons.extend(self.pools.faults());
-        reasons.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
+        faults.extend(unknown.map(|name| {
+            Fault::new(code::UNKNOWN_VARIABLE, format!("unknown variable {name}"))
+                .with_remedy("`meshd --help` lists the settings")
+        }));
+        faults.extend(self.host.faults().chain(self.rollback.fault()));
+        faults.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
+        faults.extend(self.path_monitor.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
+        faults.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
+        faults.extend(self.pools.faults());
+        faults.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
         let view = self.io.allocator.view();
-        reasons.extend(ipam::small_blocks::fault(&self.mesh, &view));
-        reasons
+        faults.extend(ipam::small_blocks::fault(&self.mesh, &view));
+        faults
             .extend(self.floating.faults(floating::Context::new(&self.mesh, &self.owners, &view), &self.io.allocator));
-        reasons
+        sort_causes_first(&mut faults);
+        faults
     }
 
     pub(super) fn probe_targets(&self) -> ProbeTargets {
@@ -175,6 +215,14 @@ impl Node {
     }
 }
 
+/// During a rollout, the sidecar may be of a release with other codes, or with none.
+fn sidecar_faults(report: SidecarReport) -> impl Iterator<Item = Fault> {
+    report.health.faults.into_iter().enumerate().map(move |(index, error)| {
+        let known = report.codes.get(index).and_then(|name| code::ALL.iter().find(|code| code.name == name));
+        Fault::from_error(*known.unwrap_or(&code::SIDECAR_FAULT), error).within("mesh-cluster")
+    })
+}
+
 fn add_drops(
     mut drops: BTreeMap<String, u64>,
     more: impl IntoIterator<Item = (&'static str, u64)>,
@@ -191,4 +239,22 @@ fn count<T: Ord>(states: impl Iterator<Item = T>) -> BTreeMap<T, usize> {
         *counts.entry(state).or_default() += 1;
     }
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sidecar_of_another_release_keeps_its_faults() {
+        for (codes, expected) in [
+            ("", "sidecar_fault"),
+            (r#","codes":["future"]"#, "sidecar_fault"),
+            (r#","codes":["settings_outdated"]"#, "settings_outdated"),
+        ] {
+            let report = format!(r#"{{"faults":["old; restart"],"blocks_rollout":false{codes}}}"#);
+            let fault = sidecar_faults(serde_json::from_str(&report).unwrap()).next().unwrap();
+            assert_eq!([fault.code, fault.text], [expected, "mesh-cluster: old; restart"]);
+        }
+    }
 }

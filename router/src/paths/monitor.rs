@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{Path, PathKind};
 use meshwork_tunnel::{PathChange, PathState, PathStatus};
 use meshwork_wire::PeerId;
@@ -30,7 +31,7 @@ impl PathMonitor {
     }
 
     /// Live peers with which the tunnel cannot complete a handshake. Behind a slow link, that takes several round trips.
-    pub(crate) fn faults(&self, mesh: &Mesh, links: &Links, tunnel: Vec<PathStatus>) -> Vec<String> {
+    pub(crate) fn faults(&self, mesh: &Mesh, links: &Links, tunnel: Vec<PathStatus>) -> Vec<Fault> {
         let is_failing = |path: &PathStatus| {
             let down_for = self.down_since.get(&path.peer).map(Instant::elapsed).unwrap_or_default();
             path.state == PathState::Handshaking
@@ -38,7 +39,9 @@ impl PathMonitor {
                 && down_for >= delay::slack(mesh, links, path.peer, Some(path)) * 2
         };
         let describe = |path: PathStatus| {
-            format!("no path to {}: {}", mesh.nickname_or_id(path.peer), with_nicknames(mesh, &path.reason))
+            let cause =
+                format!("no path to {}: {}", mesh.nickname_or_id(path.peer), with_nicknames(mesh, &path.reason));
+            Fault::new(code::NO_PATH, cause)
         };
         tunnel.into_iter().filter(is_failing).map(describe).collect()
     }

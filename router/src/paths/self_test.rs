@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4AddrRange};
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{EncryptionTest, EncryptionTestResult, Path, PathKind};
 use meshwork_wire::PeerId;
 
@@ -133,11 +134,10 @@ impl SelfTest {
         Some(EncryptionTest { seen, peer: peer.clone(), age_s: at.elapsed().as_secs_f64(), reason: reason.to_owned() })
     }
 
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         let peer = &self.latest.as_ref().filter(|_| self.leaks >= MIN_LEAKS)?.peer;
-        Some(format!(
-            "packets to {peer} leave this host unencrypted against its settings; stop meshd and check the routes"
-        ))
+        let cause = format!("packets to {peer} leave this host unencrypted against its settings");
+        Some(Fault::new(code::UNENCRYPTED_TRAFFIC, cause).with_remedy("stop meshd and check the routes"))
     }
 }
 

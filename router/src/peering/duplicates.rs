@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_gossip::Gossip;
 use meshwork_identity::Signature;
 use meshwork_wire::frame::FrameError;
@@ -153,9 +154,11 @@ impl RollbackDetector {
         Some(if self.has_seen_copy { Cause::Copied(incarnation) } else { Cause::RolledBack(incarnation) })
     }
 
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         let newer = self.superseded_by?;
-        Some(format!("peers know a newer incarnation ({newer}) of this node: its state was rolled back or copied"))
+        let cause =
+            format!("peers know a newer incarnation ({newer}) of this node: its state was rolled back or copied");
+        Some(Fault::new(code::STATE_SUPERSEDED, cause))
     }
 }
 

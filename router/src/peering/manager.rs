@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::Connections;
 use meshwork_gossip::neighbours::ConnectionRequest;
 use meshwork_gossip::{Event, Gossip, MemberState};
@@ -512,17 +513,17 @@ impl Peering {
     }
 
     /// Why this node refuses nodes that depend on it.
-    pub(crate) fn capacity_fault(&self, now: Instant) -> Option<String> {
+    pub(crate) fn capacity_fault(&self, now: Instant) -> Option<Fault> {
         self.neighbours.capacity_fault(now, &self.links)
     }
 
     /// Why a node with targets has no link.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         if !self.links.is_empty() {
             return None;
         }
         let failed = self.neighbours.dialer.status().filter(|target| !target.reason.is_empty());
         let first = failed.min_by_key(|target| !matches!(target.key, TargetKey::Named(_)))?;
-        Some(format!("no link to any other node; {}: {}", first.key, first.reason))
+        Some(Fault::new(code::NO_LINK, format!("no link to any other node; {}: {}", first.key, first.reason)))
     }
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
+use meshwork_api::fault::{Fault, code};
 use meshwork_gossip::Event;
 use meshwork_gossip::limits::{EAGER_MESH_SIZE, MAX_HUB_LINKS, MIN_LINKS};
 use meshwork_gossip::neighbours::{ConnectionRequest, LinkInfo, LinkManager, LocalLink, LocalLinks};
@@ -86,19 +87,21 @@ impl Neighbours {
     }
 
     /// Why nodes that can reach no other member are being refused.
-    pub(super) fn capacity_fault(&self, now: Instant, links: &Links) -> Option<String> {
-        let cause = match links.len() < MAX_HUB_LINKS {
-            true => {
-                "its gossip state has no room to publish more; move pods, DNS records or services to other nodes, or"
-            }
-            false => "that is the limit;",
+    pub(super) fn capacity_fault(&self, now: Instant, links: &Links) -> Option<Fault> {
+        let count = links.len();
+        let (limit, alternative) = match count < MAX_HUB_LINKS {
+            true => (
+                "its gossip state has no room to publish more",
+                "move pods, DNS records or services to other nodes, or ",
+            ),
+            false => ("that is the limit", ""),
         };
         self.choice.is_refusing(now).then(|| {
-            format!(
-                "refusing nodes that can reach no other member: this node has {} control links and {cause} \
-                 give those nodes another reachable member with `meshctl connect`",
-                links.len()
-            )
+            let cause = format!(
+                "refusing nodes that can reach no other member: this node has {count} control links and {limit}"
+            );
+            Fault::new(code::HUB_FULL, cause)
+                .with_remedy(format!("{alternative}give those nodes another reachable member with `meshctl connect`"))
         })
     }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::API_VERSION;
 use meshwork_api::policy::{KnownLabels, LabelExchange, NodeLabels, SharedLabels};
 use meshwork_api::quota::{Overflow, divide};
@@ -207,13 +208,14 @@ impl Labels {
         self.overflows.clone()
     }
 
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         (self.unpublished > 0).then(|| {
-            format!(
+            let cause = format!(
                 "cannot publish the labels of {}, so policies in other clusters do not match them: this node's gossip \
-                 quota is full; run fewer pods here",
+                 quota is full",
                 counted(self.unpublished, "pod")
-            )
+            );
+            Fault::new(code::GOSSIP_QUOTA_FULL, cause).with_remedy("run fewer pods here")
         })
     }
 }

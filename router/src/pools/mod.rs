@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use meshwork_api::fault::{Fault, code, texts};
 use meshwork_api::model::{self, API_VERSION, PoolRemoval, PoolRequest, PoolSource, PoolState};
 use meshwork_ipam::Leases;
 use meshwork_tunnel::{MulticastIsolation, MulticastScope};
@@ -334,23 +335,21 @@ impl Pools {
         Some(MulticastIsolation { links, scopes: scopes.collect() })
     }
 
-    pub(crate) fn faults(&self) -> Vec<String> {
+    pub(crate) fn faults(&self) -> Vec<Fault> {
         let crowded = self.local.iter().filter(|pool| pool.members.len() > MAX_PUBLISHED).map(|pool| {
-            format!(
-                "other nodes may not reach all pods of pool {}: more than {MAX_PUBLISHED} run here; move some to other nodes",
-                pool.name
-            )
+            let cause =
+                format!("other nodes may not reach all pods of pool {}: more than {MAX_PUBLISHED} run here", pool.name);
+            Fault::new(code::POOL_CROWDED, cause).with_remedy("move some to other nodes")
         });
         let unisolated = self.local.iter().filter(|pool| pool.is_active).filter_map(|pool| {
             let (address, name) = (pool.unisolated.first()?, &pool.name);
-            Some(format!(
-                "the pod at {address} is not isolated: it got its address before this node knew pool {name}; detach it and \
-                 attach it again"
-            ))
+            let cause =
+                format!("the pod at {address} is not isolated: it got its address before this node knew pool {name}");
+            Some(Fault::new(code::POD_NOT_ISOLATED, cause).with_remedy("detach it and attach it again"))
         });
         let unpublished = self.is_unpublished.then(|| {
-            "cannot publish all pools: this node's gossip quota is full; remove unused pools or run fewer pods here"
-                .to_owned()
+            Fault::new(code::GOSSIP_QUOTA_FULL, "cannot publish all pools: this node's gossip quota is full")
+                .with_remedy("remove unused pools or run fewer pods here")
         });
         self.resolution.conflicts().chain(crowded).chain(unisolated).chain(unpublished).collect()
     }
@@ -370,7 +369,7 @@ impl Pools {
         let removed = removed.map(|pool| describe(&pool, PoolSource::Mesh, PoolState::Removed, &holders));
         let mut pools: Vec<model::Pool> = defined.chain(removed).collect();
         pools.sort_by(|one, other| (&one.name, one.state).cmp(&(&other.name, other.state)));
-        model::Pools { api: API_VERSION, pools, problems: self.faults() }
+        model::Pools { api: API_VERSION, pools, problems: texts(&self.faults()) }
     }
 }
 

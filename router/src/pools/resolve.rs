@@ -1,6 +1,7 @@
 //! Chooses the definitions that serve leases. The result depends only on the set of definitions, not on their history. No I/O.
 
 use ipnet::Ipv4Net;
+use meshwork_api::fault::{Fault, code};
 use meshwork_ipam::Pools;
 
 use super::catalog::{Catalog, Definition};
@@ -71,17 +72,16 @@ impl Resolution {
     }
 
     /// One message per superseded definition.
-    pub(super) fn conflicts(&self) -> impl Iterator<Item = String> {
+    pub(super) fn conflicts(&self) -> impl Iterator<Item = Fault> {
         self.all.iter().filter_map(|Resolved { definition, is_flag, conflict }| {
             let remedy = match is_flag {
                 true => "remove it from --ipam-pool".to_owned(),
                 false => format!("run `meshctl pool remove {} --superseded`", definition.name),
             };
-            Some(format!(
-                "pool {definition} grants no leases because {}; its pods keep their addresses and isolation: attach them \
-                 again to an active pool, then {remedy}",
-                conflict.as_ref()?
-            ))
+            let cause = format!("pool {definition} grants no leases because {}", conflict.as_ref()?);
+            Some(Fault::new(code::POOL_CONFLICT, cause).with_remedy(format!(
+                "its pods keep their addresses and isolation: attach them again to an active pool, then {remedy}"
+            )))
         })
     }
 }

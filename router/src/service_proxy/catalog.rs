@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::quota::Overflow;
 use meshwork_kubernetes::{ObjectKey, WatchEvent};
 use serde::{Deserialize, Serialize};
@@ -256,20 +257,22 @@ impl Catalog {
         self.quota.overflows()
     }
 
-    pub(super) fn fault(&self) -> Option<String> {
+    pub(super) fn fault(&self) -> Option<Fault> {
         let selected = self.selected_addresses.as_ref().map(BTreeSet::len);
         if self.is_listed() && self.node.is_none() {
             let name = &self.site.name;
-            Some(format!(
-                "there is no Node {name}, so node ports and Local traffic policies do not work; set --nickname to this Node's name"
-            ))
+            let cause = format!("there is no Node {name}, so node ports and Local traffic policies do not work");
+            Some(Fault::new(code::NODE_PORTS_UNAVAILABLE, cause).with_remedy("set --nickname to this Node's name"))
         } else if selected == Some(0) {
-            Some(
-                "--node-port-address matches no address of this host, so node ports do not work; correct it".to_owned(),
-            )
+            let cause = "--node-port-address matches no address of this host, so node ports do not work";
+            Some(Fault::new(code::NODE_PORTS_UNAVAILABLE, cause).with_remedy("correct it"))
         } else {
             selected.filter(|count| *count > MAX_NODE_PORT_ADDRESSES).map(|count| {
-                format!("--node-port-address matches {count} addresses, of which only {MAX_NODE_PORT_ADDRESSES} get node ports; narrow it")
+                let cause = format!(
+                    "--node-port-address matches {count} addresses, of which only {MAX_NODE_PORT_ADDRESSES} get node \
+                     ports"
+                );
+                Fault::new(code::NODE_PORTS_UNAVAILABLE, cause).with_remedy("narrow it")
             })
         }
     }

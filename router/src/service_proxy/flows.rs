@@ -7,6 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
+
 use super::catalog::Change;
 use super::plan::Backends;
 use super::{Shared, lock};
@@ -63,7 +65,9 @@ pub(super) fn run(shared: &Shared) {
             Some(Some(backends)) => backends.serving.binary_search(&backend).is_err(),
         });
         let mut status = lock(&shared.status);
-        status.flow_fault = removed.as_ref().err().map(|error| format!("UDP clients may keep a dead backend: {error}"));
+        status.flow_fault = removed.as_ref().err().map(|error| {
+            Fault::new(code::SERVICES_NOT_APPLIED, format!("UDP clients may keep a dead backend: {error}"))
+        });
         status.summary.removed_flows += *removed.as_ref().unwrap_or(&0) as u64;
         drop(status);
         if removed.is_err() {

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use meshwork_api::fault::{Fault, code};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
@@ -66,10 +67,13 @@ pub(super) async fn serve(shared: Arc<Shared>, file: PathBuf) {
                     listeners.insert(port, meshwork_supervisor::spawn("health check listener", task));
                 }
                 Err(error) => {
-                    fault = Some(format!(
-                        "cannot answer health checks on TCP port {port}: {error}; stop the program that uses it, such as \
-                         kube-proxy"
-                    ));
+                    fault = Some(
+                        Fault::new(
+                            code::HEALTH_PORT_UNAVAILABLE,
+                            format!("cannot answer health checks on TCP port {port}: {error}"),
+                        )
+                        .with_remedy("stop the program that uses it, such as kube-proxy"),
+                    );
                 }
             }
         }

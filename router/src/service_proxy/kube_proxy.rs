@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_sys::netlink::{Netlink, TableFamily, firewall_table, has_chain};
 use meshwork_sys::nft;
 
@@ -15,12 +16,13 @@ pub(crate) const TABLE: &str = "kube-proxy";
 const CHAIN: &str = "KUBE-SERVICES";
 
 /// Blocks while it lists an iptables-legacy table.
-pub(super) fn fault() -> Option<String> {
+pub(super) fn fault() -> Option<Fault> {
     let found = find()?;
-    Some(format!(
-        "kube-proxy is running or has left rules ({found}), which can reject connections to Services; remove kube-proxy, \
-         then run `kube-proxy --cleanup` on this node or reboot it"
-    ))
+    let cause = format!("kube-proxy is running or has left rules ({found}), which can reject connections to Services");
+    Some(
+        Fault::new(code::KUBE_PROXY_PRESENT, cause)
+            .with_remedy("remove kube-proxy, then run `kube-proxy --cleanup` on this node or reboot it"),
+    )
 }
 
 fn find() -> Option<String> {

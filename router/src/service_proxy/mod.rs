@@ -28,6 +28,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::quota::Overflow;
 use meshwork_api::service_proxy::{ProxyFrontend, ProxySummary};
 use meshwork_kubernetes::{DiskCache, Monitor};
@@ -49,7 +50,7 @@ use crate::datapath::kernel::PROXY_TABLE;
 use crate::datapath::kernel::balancer::Scope;
 use crate::listener::ListenerState;
 use crate::node::NodeHandle;
-use crate::observe::health::{Measurement, ProxyHealth};
+use crate::observe::health::TaskReport;
 use crate::runtime_files;
 use crate::services::Frontend;
 
@@ -93,9 +94,9 @@ struct Status {
     failure: Option<(Instant, String)>,
     /// The health ports on which this process listens.
     bound_ports: Vec<u16>,
-    flow_fault: Option<String>,
-    listener_fault: Option<String>,
-    kube_proxy_fault: Option<String>,
+    flow_fault: Option<Fault>,
+    listener_fault: Option<Fault>,
+    kube_proxy_fault: Option<Fault>,
     affinity_overflows: Vec<Overflow>,
 }
 
@@ -236,38 +237,42 @@ fn describe(binding: &Binding) -> ProxyFrontend {
 
 /// Tells the event loop about changes of health and counters. Never returns.
 async fn report(shared: Arc<Shared>, node: NodeHandle) {
-    let mut reported = ProxyHealth::default();
+    let mut reported = None;
     loop {
         let health = health(&shared);
-        if health != reported {
-            reported = health.clone();
+        if reported.as_ref() != Some(&health) {
+            reported = Some(health.clone());
             // The event loop is gone only during shutdown.
-            let _ = node.report_health(Measurement::ServiceProxy(health)).await;
+            let _ = node.report_proxy(health.0, health.1).await;
         }
         sleep(REPORT_INTERVAL).await;
     }
 }
 
-fn health(shared: &Shared) -> ProxyHealth {
+fn health(shared: &Shared) -> (ProxySummary, TaskReport) {
     let (watches, catalog_fault) = (shared.monitor.health(), lock(&shared.catalog).fault());
     let overflows = lock(&shared.catalog).overflows();
     let status = lock(&shared.status);
-    let waiting =
-        (!status.has_rules).then(|| "Services do not work until they have been listed and installed".to_owned());
+    let waiting = (!status.has_rules).then(|| {
+        Fault::new(code::SERVICES_NOT_LISTED, "Services do not work until they have been listed and installed")
+    });
     let failure = status.failure.as_ref().map(|(_, error)| {
-        format!(
-            "changes of Services are not applied: {error}; if this lasts, run `nft delete table inet {PROXY_TABLE}`, \
-             which stops Services on this node until a reload succeeds"
+        Fault::new(code::SERVICES_NOT_APPLIED, format!("changes of Services are not applied: {error}")).with_remedy(
+            format!(
+                "if this lasts, run `nft delete table inet {PROXY_TABLE}`, which stops Services on this node until a \
+             reload succeeds"
+            ),
         )
     });
     let others = [&status.kube_proxy_fault, &status.listener_fault, &status.flow_fault].into_iter().flatten().cloned();
-    let faults = watches.faults.into_iter().chain(failure.or(waiting)).chain(catalog_fault).chain(others);
-    ProxyHealth {
-        summary: Some(status.summary.clone()),
-        faults: faults.map(|fault| format!("service proxy: {fault}")).collect(),
+    let of_watches = watches.faults.iter().map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error));
+    let faults = of_watches.chain(failure.or(waiting)).chain(catalog_fault).chain(others);
+    let report = TaskReport {
         overflows: overflows.into_iter().chain(status.affinity_overflows.iter().cloned()).collect(),
         blocks_rollout: watches.blocks_rollout || !status.summary.synced,
-    }
+        ..TaskReport::of(faults.map(|fault| fault.within("service proxy")))
+    };
+    (status.summary.clone(), report)
 }
 
 /// Never returns.

@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use meshwork_api::fault::{Fault, texts};
 use meshwork_api::model::SubnetRoutes;
 use meshwork_tunnel::{PathState, PathStatus};
 use meshwork_wire::PeerId;
@@ -285,7 +286,7 @@ impl Subnets {
     }
 
     /// Overlaps and routes without a working advertiser. `paths` lists the tunnel's active paths.
-    pub(crate) fn faults(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> Vec<String> {
+    pub(crate) fn faults(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> Vec<Fault> {
         if !self.settings.is_enabled() {
             return Vec::new();
         }
@@ -300,7 +301,7 @@ impl Subnets {
     pub(crate) fn report(&self, mesh: &Mesh, paths: impl FnOnce() -> Vec<PathStatus>) -> SubnetRoutes {
         let advertisements = mesh.active().filter_map(|peer| Some((peer.id, Published::of(mesh, peer.id)?))).collect();
         let plan = self.plan_for(mesh, &advertisements);
-        self.snapshot(mesh, &plan, &advertisements).routes(self.faults(mesh, paths), self.events.failovers())
+        self.snapshot(mesh, &plan, &advertisements).routes(texts(&self.faults(mesh, paths)), self.events.failovers())
     }
 
     /// The report for metrics. `None` while the feature is off.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{API_VERSION, AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};
 use meshwork_tunnel::{PathState, PathStatus};
 use meshwork_wire::PeerId;
@@ -105,7 +106,7 @@ impl Snapshot<'_> {
         }
     }
 
-    pub(super) fn faults(&self, paths: &[PathStatus]) -> Vec<String> {
+    pub(super) fn faults(&self, paths: &[PathStatus]) -> Vec<Fault> {
         let mut faults = Vec::from_iter(self.outages().take(MAX_FAULTS));
         faults.extend(self.missing().take(MAX_FAULTS));
         faults.extend(self.down().take(MAX_FAULTS));
@@ -113,60 +114,71 @@ impl Snapshot<'_> {
         faults.extend(self.own_overlaps().take(MAX_FAULTS));
         faults.extend(self.excluded().take(MAX_FAULTS));
         faults.extend(self.plan.nested().take(MAX_FAULTS).map(|(inner, outer)| {
-            format!(
-                "subnet route {inner} overlaps {outer}, which has other advertisers, so the longer prefix wins; advertise \
-                 identical or disjoint prefixes, or name the advertisers with --accept-route CIDR@NODE"
+            let cause = format!(
+                "subnet route {inner} overlaps {outer}, which has other advertisers, so the longer prefix wins"
+            );
+            Fault::new(code::ROUTE_OVERLAP, cause).with_remedy(
+                "advertise identical or disjoint prefixes, or name the advertisers with --accept-route CIDR@NODE",
             )
         }));
         faults.extend(self.endpoints(paths).take(MAX_FAULTS));
         faults.extend(self.refused_hosts.iter().take(MAX_FAULTS).map(|(peer, address)| {
-            format!(
-                "the host address {address} of {} is in a range that is accepted only from other nodes, so its packets from \
-                 that address are dropped; narrow --accept-route, or accept the range from that node too",
+            let cause = format!(
+                "the host address {address} of {} is in a range that is accepted only from other nodes, so its \
+                 packets from that address are dropped",
                 self.mesh.label(*peer)
-            )
+            );
+            Fault::new(code::ROUTE_OVERLAP, cause)
+                .with_remedy("narrow --accept-route, or accept the range from that node too")
         }));
         let too_many = self.plan.rejected.values().find(|rejection| matches!(rejection, Rejection::TooMany(_)));
-        faults.extend(too_many.map(|rejection| format!("some subnet routes are unused: {rejection}")));
+        faults.extend(
+            too_many.map(|rejection| {
+                Fault::new(code::TOO_MANY_ROUTES, format!("some subnet routes are unused: {rejection}"))
+            }),
+        );
         faults
     }
 
     /// Accepted ranges in which nothing is advertised.
-    fn missing(&self) -> impl Iterator<Item = String> {
+    fn missing(&self) -> impl Iterator<Item = Fault> {
         let mut advertised = self.plan.accepted();
         advertised.extend(&self.settings.advertise_route);
         let ranges = BTreeSet::from_iter(self.settings.accept_route.iter().map(|rule| rule.range));
         ranges.into_iter().filter(move |range| !advertised.iter().any(|net| intersects(*range, *net))).map(|range| {
-            format!(
-                "the accepted range {range} is unreachable: no accepted member advertises it; start one with \
-                 --advertise-route, or remove the range from --accept-route"
-            )
+            let cause = format!("the accepted range {range} is unreachable: no accepted member advertises it");
+            Fault::new(code::ACCEPTED_ROUTE_DOWN, cause)
+                .with_remedy("start one with --advertise-route, or remove the range from --accept-route")
         })
     }
 
-    fn down(&self) -> impl Iterator<Item = String> {
+    fn down(&self) -> impl Iterator<Item = Fault> {
         self.selection.active().iter().filter_map(|(prefix, peer)| {
-            let cause = match self.up.contains(peer) {
-                false => "does not respond and no standby does; restore it",
+            let (cause, remedy) = match self.up.contains(peer) {
+                false => ("does not respond and no standby does", "restore it"),
                 true if self.has_withdrawn(*prefix, *peer) => {
-                    "has lost its link to that network, and no standby has one; see `meshctl status` there"
+                    ("has lost its link to that network, and no standby has one", "see `meshctl status` there")
                 }
                 true => return None,
             };
             let name = self.mesh.label(*peer);
-            Some(format!("subnet route {prefix} is down: {name} {cause}, or advertise the route on another node"))
+            Some(
+                Fault::new(code::ACCEPTED_ROUTE_DOWN, format!("subnet route {prefix} is down: {name} {cause}"))
+                    .with_remedy(format!("{remedy}, or advertise the route on another node")),
+            )
         })
     }
 
     /// This node's own networks that it cannot reach.
-    fn outages(&self) -> impl Iterator<Item = String> {
+    fn outages(&self) -> impl Iterator<Item = Fault> {
         self.reaches.into_iter().flatten().filter_map(|(prefix, reach)| {
             let (part, cause) = reach.outage.as_ref()?;
             let state = if reach.is_withdrawn { "is withdrawn" } else { "is partly down" };
-            Some(format!(
-                "the advertised route {prefix} {state}: {cause}, so packets to {part} are dropped; restore the link or route, \
-                 or if the network has moved, run `ip route add {part} via ROUTER` or change --advertise-route"
-            ))
+            let cause = format!("the advertised route {prefix} {state}: {cause}, so packets to {part} are dropped");
+            Some(Fault::new(code::ADVERTISED_ROUTE_DOWN, cause).with_remedy(format!(
+                "restore the link or route, or if the network has moved, run `ip route add {part} via ROUTER` or \
+                 change --advertise-route"
+            )))
         })
     }
 
@@ -183,64 +195,72 @@ impl Snapshot<'_> {
     }
 
     /// Routes whose advertisers may lead to different networks.
-    fn unpaired(&self) -> impl Iterator<Item = String> {
+    fn unpaired(&self) -> impl Iterator<Item = Fault> {
         self.plan.routes.iter().filter_map(|(route, peers)| {
             let pair @ [one, other] = self.sites.unpaired(peers)?;
             let [first, second] = pair.map(|peer| self.mesh.label(peer));
             let choose = format!("choose one with --accept-route {route}@NODE");
             if self.sites.differ(one, other) {
                 let [here, there] = pair.map(|peer| self.sites.0.get(&peer).map_or("", String::as_str));
-                return Some(format!(
-                    "subnet route {route} is advertised by two sites, {here:?} ({first}) and {there:?} ({second}), and only \
-                     one is reachable; {choose}, or renumber one of the networks"
-                ));
+                let cause = format!(
+                    "subnet route {route} is advertised by two sites, {here:?} ({first}) and {there:?} ({second}), \
+                     and only one is reachable"
+                );
+                return Some(
+                    Fault::new(code::ROUTE_AMBIGUOUS, cause)
+                        .with_remedy(format!("{choose}, or renumber one of the networks")),
+                );
             }
             let advertisers = peers.iter().map(|peer| advertiser(self.mesh, *peer));
             (!plan::names_pair(&self.settings.accept_route, *route, advertisers)).then(|| {
-                format!(
-                    "subnet route {route} is advertised by {first} and {second}, which are not declared a pair, so a failover \
-                     may lead its addresses to other machines; if both reach the same network, give them the same \
-                     --route-site; otherwise {choose}"
-                )
+                let cause = format!(
+                    "subnet route {route} is advertised by {first} and {second}, which are not declared a pair, so a \
+                     failover may lead its addresses to other machines"
+                );
+                Fault::new(code::ROUTE_AMBIGUOUS, cause).with_remedy(format!(
+                    "if both reach the same network, give them the same --route-site; otherwise {choose}"
+                ))
             })
         })
     }
 
     /// This node's advertisements that overlap the mesh's ranges.
-    fn own_overlaps(&self) -> impl Iterator<Item = String> {
+    fn own_overlaps(&self) -> impl Iterator<Item = Fault> {
         self.settings.advertise_route.iter().filter_map(|prefix| {
-            let mut ranges = self.exclusions.iter().filter(|it| matches!(it.kind, ExclusionKind::Pods | ExclusionKind::Services));
+            let mut ranges =
+                self.exclusions.iter().filter(|it| matches!(it.kind, ExclusionKind::Pods | ExclusionKind::Services));
             let range = ranges.find(|range| intersects(range.prefix, *prefix))?;
-            Some(format!(
-                "the advertised route {prefix} overlaps {range}, whose addresses are not forwarded; narrow --advertise-route"
-            ))
+            let cause = format!("the advertised route {prefix} overlaps {range}, whose addresses are not forwarded");
+            Some(Fault::new(code::ROUTE_OVERLAP, cause).with_remedy("narrow --advertise-route"))
         })
     }
 
-    fn excluded(&self) -> impl Iterator<Item = String> {
+    fn excluded(&self) -> impl Iterator<Item = Fault> {
         self.plan.accepted().into_iter().filter_map(|route| {
             let exclusion = plan::overlap(self.exclusions, route)?;
-            Some(format!(
-                "subnet route {route} overlaps {exclusion}, whose addresses do not use the route; narrow --accept-route, or \
-                 renumber one of the networks"
-            ))
+            let cause = format!("subnet route {route} overlaps {exclusion}, whose addresses do not use the route");
+            Some(
+                Fault::new(code::ROUTE_OVERLAP, cause)
+                    .with_remedy("narrow --accept-route, or renumber one of the networks"),
+            )
         })
     }
 
     /// Only endpoints in use count, because an advertiser normally also publishes its address inside the subnet.
-    fn endpoints(&self, paths: &[PathStatus]) -> impl Iterator<Item = String> {
+    fn endpoints(&self, paths: &[PathStatus]) -> impl Iterator<Item = Fault> {
         let holes = plan::prefixes(self.exclusions);
         let direct = paths.iter().filter(|path| path.state == PathState::Established && path.via.is_empty());
         direct.filter_map(move |path| {
             let address = path.endpoint?.ip().to_canonical();
             let rule = self.settings.accept_route.iter().find(|rule| rule.range.contains(&address))?;
             subtract(address.into(), &holes).first()?;
-            Some(format!(
-                "the accepted range {} contains {address}, the endpoint of {}; only the mesh's own packets still go there \
-                 directly; narrow --accept-route",
+            let cause = format!(
+                "the accepted range {} contains {address}, the endpoint of {}; only the mesh's own packets still go \
+                 there directly",
                 rule.range,
                 self.mesh.label(path.peer)
-            ))
+            );
+            Some(Fault::new(code::ROUTE_OVERLAP, cause).with_remedy("narrow --accept-route"))
         })
     }
 }

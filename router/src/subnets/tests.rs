@@ -1,3 +1,5 @@
+use meshwork_api::fault::texts;
+
 use super::*;
 use crate::config::Settings;
 use crate::testing::Fixture;
@@ -47,7 +49,7 @@ fn the_previous_choice_lasts_until_gossip_has_synchronised() {
     net.mesh.neighbour_synced();
     let after = subnets.update(net.now, &mut net.mesh.writer(), |_| None).unwrap();
     assert!(after.routes.is_empty() && after.accepted == before.accepted, "the range stays closed");
-    assert!(subnets.faults(&net.mesh, Vec::new)[0].contains("no accepted member advertises it"));
+    assert!(texts(&subnets.faults(&net.mesh, Vec::new))[0].contains("no accepted member advertises it"));
 }
 
 #[test]
@@ -61,7 +63,7 @@ fn pod_ranges_are_never_forwarded_and_a_second_advertiser_is_no_conflict() {
     assert_eq!(traffic.configured, ["10.48.0.0/12", LAN].map(|text| text.parse::<IpNet>().unwrap()));
     assert!(traffic.accepted.is_empty() && traffic.routes.is_empty());
     assert!(traffic.advertised.is_empty(), "nothing is forwarded before the host's routes have been read");
-    let mut faults = subnets.faults(&net.mesh, Vec::new);
+    let mut faults = texts(&subnets.faults(&net.mesh, Vec::new));
     assert_eq!(faults.extract_if(.., |fault| fault.contains("is withdrawn")).count(), 2);
     assert!(matches!(&faults[..], [fault] if fault.contains("overlaps the pod range 10.32.0.0/12")), "{faults:?}");
 }
@@ -80,7 +82,7 @@ fn conflicts(accepted: &str, names: [Option<&str>; 2]) -> Vec<String> {
         subnets.reload(&net.mesh, peer);
     }
     subnets.update(net.now, &mut net.mesh.writer(), |_| None);
-    subnets.faults(&net.mesh, Vec::new).into_iter().filter(|fault| fault.contains("is advertised by")).collect()
+    texts(&subnets.faults(&net.mesh, Vec::new)).into_iter().filter(|fault| fault.contains("is advertised by")).collect()
 }
 
 #[test]

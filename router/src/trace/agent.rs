@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use meshwork_api::fault::code;
 use meshwork_api::link::LinkMacs;
 use meshwork_api::model::PathKind;
 use meshwork_api::trace::{MAX_EXTENDED_TIMEOUT_S, TraceCause, TraceStage, TraceStep};
@@ -27,7 +28,6 @@ use crate::datapath::kernel::TRACE_LINK_PREFIX;
 use crate::health::packet::Protocol;
 use crate::loss;
 use crate::node::{NodeGone, NodeHandle};
-use crate::observe::health::BLOCKED_PORT;
 use crate::rpc::{Call, Caller, Method, Outcome, Refusal, is_host_scoped};
 
 /// Each session adds two chains to every netfilter hook. A trace has up to four at a time.
@@ -206,7 +206,7 @@ impl Agent {
     async fn path(&self, peer: PeerId) -> Result<PathFacts, AgentError> {
         let report = self.node.paths().await?;
         let path = report.paths.paths.into_iter().find(|path| path.peer == peer).ok_or(AgentError::NoPath)?;
-        let status = self.node.status().await?;
+        let node = self.node.status_report().await?;
         let advertised = self.node.peers().await?.peers.into_iter().find(|known| known.id == peer);
         let advertised = advertised.and_then(|known| known.endpoints.into_iter().min_by_key(SocketAddr::is_ipv6));
         Ok(PathFacts {
@@ -217,9 +217,9 @@ impl Agent {
             reason: path.reason,
             rtt_us: path.rtt_us,
             mtu: path.mtu,
-            pod_mtu: status.mtu,
+            pod_mtu: node.status.mtu,
             endpoint: path.endpoint.filter(|_| path.kind == PathKind::Direct).or(advertised),
-            blocked_port: status.reasons.into_iter().find(|reason| reason.starts_with(BLOCKED_PORT)),
+            blocked_port: node.faults.into_iter().find(|fault| fault.is(code::PORT_BLOCKED)).map(|fault| fault.text),
         })
     }
 

@@ -14,6 +14,9 @@ pub struct StatusReport {
     /// Health and summaries.
     #[serde(flatten)]
     pub status: Status,
+    /// The `reasons` with their codes, in the same order; empty if the daemon does not report them.
+    #[serde(default)]
+    pub faults: Vec<crate::fault::Fault>,
     /// The peers in the state `dead`, by nickname.
     #[serde(default)]
     pub dead_peers: Vec<PeerName>,
@@ -56,6 +59,7 @@ impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
         Self {
             status,
+            faults: Vec::new(),
             dead_peers: Vec::new(),
             node_encryption: None,
             datapath_workers: None,

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube::Client;
-use meshwork_kubernetes::{Health, Monitor};
+use meshwork_api::fault::code::{self, Code};
+use meshwork_kubernetes::{Health, Monitor, SidecarReport};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -27,7 +28,7 @@ const OUTDATED_SETTINGS: &str =
 
 /// What the other tasks report.
 pub(super) struct Sources {
-    pub(super) faults: Vec<watch::Receiver<Option<String>>>,
+    pub(super) faults: Vec<(Code, watch::Receiver<Option<String>>)>,
     /// Why the pod must turn unready.
     pub(super) making_way: watch::Receiver<Option<String>>,
     pub(super) secrets: watch::Receiver<Findings>,
@@ -52,27 +53,31 @@ pub(super) async fn report(
             outdated = settings_are_outdated(&client, &place, &marker).await;
         }
         let mut health = monitor.health();
+        let mut found = Vec::from_iter(health.faults.drain(..).map(|text| (code::KUBERNETES_WATCH_FAILED, text)));
         // The init container of a replacement pod removes the marker.
         if outdated == Some(true) && marker.exists() {
-            health.faults.push(OUTDATED_SETTINGS.to_owned());
+            found.push((code::SETTINGS_OUTDATED, OUTDATED_SETTINGS.to_owned()));
             health.blocks_rollout = true;
         }
         if let Some(reason) = making_way.borrow().clone() {
-            health.faults.push(reason);
+            found.push((code::RESTART_PENDING, reason));
             health.blocks_rollout = true;
         }
-        health.faults.extend(faults.iter().filter_map(|fault| fault.borrow().clone()));
+        found.extend(faults.iter().filter_map(|(code, text)| Some((*code, text.borrow().clone()?))));
         // During a migration, `kubectl meshwork migrate` checks which network new pods join.
         if gate.mode(&cni.networks) == Mode::Normal {
-            health.faults.extend(conflicting_config(&cni));
+            found.extend(conflicting_config(&cni).map(|text| (code::CNI_MISCONFIGURED, text)));
         }
         let mut findings = secrets.borrow().clone();
         findings.warnings.extend(access_warning(&socket).into_iter().chain(overflows.warnings()));
         findings.warnings.extend(admission.borrow().map(str::to_owned));
-        health.faults.extend(findings.faults);
-        let has_problems = health.blocks_rollout || !health.faults.is_empty() || !findings.warnings.is_empty();
+        found.extend(findings.faults.into_iter().map(|text| (code::STORED_SECRET_MISMATCH, text)));
+        let has_problems = health.blocks_rollout || !found.is_empty() || !findings.warnings.is_empty();
+        let mut report = SidecarReport::default();
+        (report.codes, health.faults) = found.into_iter().map(|(code, text)| (code.name.to_owned(), text)).unzip();
+        (report.health, report.warnings) = (health, findings.warnings);
         let written = match (has_problems, has_reported) {
-            (true, _) => replace(&path, health.to_report(&findings.warnings).as_bytes(), PUBLIC),
+            (true, _) => replace(&path, serde_json::json!(report).to_string().as_bytes(), PUBLIC),
             (false, true) => remove(&path),
             // During a rollout, the file may be the other pod's.
             (false, false) => Ok(()),

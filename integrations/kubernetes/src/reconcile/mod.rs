@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use meshwork_api::client::{Client as Daemon, ClientError};
+use meshwork_api::fault::code;
 use meshwork_api::model::{
     ConnectionState, Lease, Leases, PeerState, Peers, Removal, Removed, Status, StatusReport, Target,
 };
@@ -109,10 +110,11 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
     let outputs = annotations::Outputs { ledger: addresses.feed.clone(), ..Default::default() };
     let (state, findings): (watch::Sender<DaemonState>, watch::Sender<Findings>) = Default::default();
     let [making_way, label_fault] = <[watch::Sender<_>; 2]>::default();
+    let objects = [&outputs.ledger_fault, &secret.fault, &ring.fault, &addresses.fault];
+    let others = [(code::ANNOTATIONS_UNWRITABLE, &outputs.fault), (code::NODE_LABEL_UNWRITABLE, &label_fault)];
+    let faults = objects.into_iter().map(|fault| (code::OBJECT_NOT_RESTORED, fault)).chain(others);
     let sources = health::Sources {
-        faults: [&outputs.fault, &outputs.ledger_fault, &secret.fault, &ring.fault, &addresses.fault, &label_fault]
-            .map(watch::Sender::subscribe)
-            .into(),
+        faults: faults.map(|(code, fault)| (code, fault.subscribe())).collect(),
         making_way: making_way.subscribe(),
         secrets: findings.subscribe(),
         overflows: outputs.overflows.clone(),
@@ -152,7 +154,8 @@ async fn follow(
     let gate = if is_migrating { Gate::watch(client.clone(), &monitor, &args.place.node) } else { Gate::default() };
     let settings = SettingsCheck::watch(client.clone(), &monitor, &args.place.namespace, &args.socket);
     let ([cni_fault, settings_fault], overflows) = (<[watch::Sender<_>; 2]>::default(), sources.overflows.clone());
-    sources.faults.extend([cni_fault.subscribe(), settings_fault.subscribe()]);
+    sources.faults.push((code::CNI_MISCONFIGURED, cni_fault.subscribe()));
+    sources.faults.push((code::SETTINGS_OUTDATED, settings_fault.subscribe()));
     meshwork_supervisor::spawn(
         "health report",
         health::report(

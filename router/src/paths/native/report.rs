@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{self, NativePeer, NativeSummary, PathKind};
 use meshwork_wire::PeerId;
 
@@ -16,11 +17,10 @@ use crate::paths::vxlan_peers::VxlanPeers;
 const MAX_NAMED: usize = 4;
 
 impl NativeRouting {
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Fault> {
         self.failure.as_ref().map(|error| {
-            format!(
-                "native routing cannot receive probes: {error}; load the kernel module nfnetlink_log and restart meshd"
-            )
+            Fault::new(code::NATIVE_ROUTING_FAILED, format!("native routing cannot receive probes: {error}"))
+                .with_remedy("load the kernel module nfnetlink_log and restart meshd")
         })
     }
 

@@ -151,6 +151,8 @@ fn service_addresses_are_announced_within_their_ranges_and_traffic_policy() {
         node["metadata"]["labels"] = labels;
         api.apply(&node).unwrap();
         wait_for_announced(h1, expected);
+        let warnings = h1.get::<meshwork_api::model::StatusReport>("/v1/status").unwrap().warnings.concat();
+        assert_eq!(warnings.contains("exclude-from-external-load-balancers"), expected.is_empty(), "{warnings}");
         wait_for_announced(h2, ALL);
     }
 

@@ -82,7 +82,11 @@ fn the_settings_reference_is_current() {
 fn troubleshooting_quotes_existing_status_reasons() {
     let paths = ["router/src", "ipam/src", "dns/src", "crates", "integrations/kubernetes/src"];
     let code = paths.map(|path| source(&repository().join(path))).concat();
-    let mut quoted = troubleshooting_keys("Status reasons");
+    let page = read("docs/reference/faults.md");
+    let entries = page.lines().skip_while(|line| !line.starts_with("### "));
+    let lists = entries.filter_map(|line| line.strip_prefix("Message contains:").or_else(|| line.split('|').nth(1)));
+    let mut quoted = Vec::from_iter(lists.flat_map(|list| list.split('`').skip(1).step_by(2)));
+    assert!(quoted.contains(&"no path to") && quoted.contains(&"seed election"), "the scan finds lists and tables");
     quoted.retain(|fragment| !code.contains(fragment));
-    assert!(quoted.is_empty(), "troubleshooting.md quotes messages that are not in the code: {quoted:#?}");
+    assert!(quoted.is_empty(), "faults.md quotes messages that are not in the code: {quoted:#?}");
 }

@@ -47,6 +47,24 @@ fn the_metrics_reference_is_current() {
     assert_current("docs/reference/metrics.md", &format!("## meshd\n\n{daemon}\n## mesh-npc\n\n{controller}"));
 }
 
+#[test]
+fn a_fault_has_the_same_code_in_the_status_the_metrics_and_the_manual() {
+    let lab = Lab::build("docfaults").unwrap().hosts(1).up().unwrap();
+    let (host, series) = (lab.host(1), r#"meshwork_faults{code="reserved_interface_name"}"#);
+    scrape(host, 6782, &format!("{series} 0"));
+    host.exec("ip link add mwan0 up type bridge".split(' ')).unwrap();
+    host.exec("ip address add 198.51.100.1/24 dev mwan0".split(' ')).unwrap();
+    scrape(host, 6782, &format!("{series} 1"));
+    let status: Value = host.get("/v1/status").unwrap();
+    let field = |name: &str| status["faults"][0][name].as_str().unwrap();
+    assert_eq!([field("code"), field("remedy")], ["reserved_interface_name", "rename it"]);
+    assert_eq!(status["reasons"][0], format!("{}; rename it", field("cause")));
+    let (page, entry) = field("link").split_once("/main/").unwrap().1.split_once('#').unwrap();
+    assert!(read(page).contains(&format!("\n### {entry}\n")));
+    host.exec("ip link delete mwan0".split(' ')).unwrap();
+    scrape(host, 6782, &format!("{series} 0"));
+}
+
 /// The methods of a route, from the `Allow` header, so that no handler runs.
 fn served_methods(host: &Host, path: &str) -> BTreeSet<String> {
     let (socket, url) = (host.socket(), format!("http://localhost{path}"));
