@@ -130,9 +130,22 @@ pub(crate) mod event_names {
 }
 
 pub(crate) mod api {
+    use tokio::net::UnixListener;
+    use tokio::sync::watch;
+
     pub use crate::api::ListenerState as Door;
     #[doc(hidden)]
     pub use crate::api::fuzzing as decoders;
+    use crate::api::{Context, Services, serve_control};
+
+    /// Serves the control API, without tokens and rotation, until the daemon stops.
+    pub async fn serve(
+        listener: UnixListener,
+        services: Services,
+        state: watch::Receiver<Door>,
+    ) -> std::io::Result<()> {
+        serve_control(listener, Context::new(services, None), state).await
+    }
 }
 
 pub(crate) mod takeover {

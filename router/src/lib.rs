@@ -33,7 +33,6 @@ mod credentials;
 pub mod daemon;
 pub mod datapath;
 mod dns;
-mod durable_file;
 mod fallback;
 mod floating;
 mod flows;

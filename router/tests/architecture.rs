@@ -54,7 +54,7 @@ fn only_the_event_loop_touches_the_node() {
     };
     assert_eq!(
         files_with(&["impl Node {"]),
-        ["node/dispatch.rs", "node/mod.rs", "node/outputs.rs", "node/requests.rs", "node/status.rs"]
+        ["node/compat.rs", "node/dispatch.rs", "node/mod.rs", "node/outputs.rs", "node/requests.rs", "node/status.rs"]
     );
     assert_eq!(
         files_with(&["&mut Node)", "&mut Node,", "&Node)", "&Node,", ".ask(|", ".ask(move |"]),

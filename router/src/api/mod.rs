@@ -40,8 +40,7 @@ pub use crate::compat::api::*;
 pub use crate::listener::ListenerState;
 pub(crate) use context::Context;
 pub use metrics::{bind as bind_metrics, serve as serve_metrics};
-pub use routes::serve;
-pub(crate) use routes::serve_with;
+pub(crate) use routes::serve_control;
 pub(crate) use sidecars::SidecarSocket;
 
 pub use streams::Slots as StreamSlots;

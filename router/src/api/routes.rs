@@ -35,16 +35,7 @@ const BODY_LIMIT: usize = 256 * 1024;
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Serves the socket until the daemon stops.
-pub async fn serve(
-    listener: UnixListener,
-    services: Services,
-    listener_state: watch::Receiver<ListenerState>,
-) -> std::io::Result<()> {
-    serve_with(listener, Context::new(services, None), listener_state).await
-}
-
-/// Like [`serve`], with the state that [`Services`] lacks.
-pub(crate) async fn serve_with(
+pub(crate) async fn serve_control(
     listener: UnixListener,
     context: Context,
     listener_state: watch::Receiver<ListenerState>,

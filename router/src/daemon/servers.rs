@@ -66,7 +66,7 @@ impl Servers {
             }
         }
         // Last, because `mesh-cluster link-socket` takes an answer without restricted sockets for an earlier release.
-        tasks.push(supervise("API server", api::serve_with(api, context, listener_state.subscribe())));
+        tasks.push(supervise("API server", api::serve_control(api, context, listener_state.subscribe())));
         Self { listener_state, tasks }
     }
 

@@ -32,8 +32,8 @@ pub(crate) struct ProbeTargets {
     pub(crate) native: Vec<NativeFlow>,
 }
 
-pub(crate) fn record_news(events: &EventLog, news: KernelEvent) {
-    match news {
+pub(crate) fn record_event(events: &EventLog, event: KernelEvent) {
+    match event {
         KernelEvent::Repaired(objects) => {
             let subject = objects.join(", ");
             events.record(EventKind::KernelRepaired { objects }, &subject, "restored after an external change");

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::throttle::Throttle;
+
 /// Up to this many nodes, every change takes effect at once.
 const MAX_UNBATCHED_NODES: usize = 32;
 
@@ -22,6 +24,25 @@ pub(super) fn window(nodes: usize, backoff: Duration) -> Duration {
 /// How long changes are collected although the allocator is waiting for them.
 pub(super) fn urgent_window(backoff: Duration) -> Duration {
     backoff / 4
+}
+
+/// When the allocator and the datapath are next updated.
+pub(super) struct Pacing {
+    /// Limits the CPU share of both passes.
+    pub(super) throttle: Throttle,
+    pub(super) allocator: Batch,
+    pub(super) datapath: Batch,
+}
+
+impl Pacing {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { throttle: Throttle::new(now), allocator: Batch::default(), datapath: Batch::default() }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let due = self.allocator.poll_timeout().into_iter().chain(self.datapath.poll_timeout()).min();
+        due.map(|at| at.max(self.throttle.ready_at()))
+    }
 }
 
 /// The deadline of one kind of pass. Further changes do not postpone it.

@@ -54,9 +54,9 @@ impl Node {
                     MemberState::Dead => EventKind::MemberDead { peer },
                 };
                 self.mesh.peer_event(peer, kind, &reason);
-                self.retries.peer_state_changed(peer);
+                self.addresses.retries.peer_state_changed(peer);
                 self.presence_changed(now, peer);
-                self.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), peer);
+                self.addresses.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), peer);
             }
             Event::Restarted { peer, incarnation } => {
                 tracing::info!(peer = self.mesh.label(peer), %incarnation, "peer restarted");
@@ -69,8 +69,9 @@ impl Node {
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
                 Ok(message) if !admits_message(&self.mesh, from, &message) => {}
                 Ok(message) => {
-                    self.retries.received(&message);
-                    if let Some(message) = self.group_commit.received(now, from, message, self.mesh.gossip().backoff())
+                    self.addresses.retries.received(&message);
+                    if let Some(message) =
+                        self.addresses.group_commit.received(now, from, message, self.mesh.gossip().backoff())
                     {
                         self.deliver(now, from, message);
                     }
@@ -89,22 +90,22 @@ impl Node {
             Event::Synced { peer } => {
                 self.mesh.neighbour_synced();
                 self.dirty.paths |= self.node_addresses.awaits_sync();
-                self.allocator_feed.peer_synced(peer);
+                self.addresses.feed.peer_synced(peer);
             }
             // The data path may have failed too, and an idle path is rarely probed.
             Event::LinkDown { peer } => self.io.tunnel.ask(peer),
             Event::Outranked { incarnation } => {
                 tracing::error!(%incarnation, "peers know a newer state of this node: it was rolled back or copied");
                 self.rollback.set_superseded(Some(incarnation));
-                self.allocator_feed.superseded();
+                self.addresses.feed.superseded();
             }
-            Event::Recovered { incarnation } => self.allocator_feed.recovered(incarnation),
+            Event::Recovered { incarnation } => self.addresses.feed.recovered(incarnation),
             Event::Message { .. } | Event::LinkSilent { .. } => {}
         }
     }
 
     pub(super) fn deliver_group(&mut self, now: Instant) {
-        for (from, message, _) in self.group_commit.take_due(now) {
+        for (from, message, _) in self.addresses.group_commit.take_due(now) {
             if admits_message(&self.mesh, from, &message) {
                 self.deliver(now, from, message);
             }
@@ -112,7 +113,7 @@ impl Node {
     }
 
     fn deliver(&mut self, now: Instant, from: PeerId, message: Message) {
-        self.allocator_feed.expedite(now);
+        self.addresses.feed.expedite(now);
         // If the queue is full, the sender retries.
         self.io.allocator.input(Input::Message { from, message });
     }
@@ -145,25 +146,25 @@ impl Node {
                 }
             }
             SecretStatuses::ID => self.io.keyring_peers_changed.insert(origin),
-            Ring::ID => self.allocator_feed.ring_changed(origin),
-            FreeSpace::ID | WitnessSets::ID | Seeds::ID | BoundRanges::ID => self.allocator_feed.member_changed(origin),
+            Ring::ID => self.addresses.feed.ring_changed(origin),
+            FreeSpace::ID | WitnessSets::ID | Seeds::ID | BoundRanges::ID => self.addresses.feed.member_changed(origin),
             SmallBlockSupport::ID => {
-                self.small_blocks.peer_changed(&self.mesh, origin);
-                self.allocator_feed.member_changed(origin);
+                self.addresses.small_blocks.peer_changed(&self.mesh, origin);
+                self.addresses.feed.member_changed(origin);
             }
             Lifetimes::ID => self.record_changed(now, origin),
             Removals::ID => {
                 self.mesh.removals_changed(origin);
-                self.allocator_feed.expedite(now);
-                self.allocator_feed.member_changed(origin);
+                self.addresses.feed.expedite(now);
+                self.addresses.feed.member_changed(origin);
             }
             Pods::ID => {
                 self.pods_changed(origin);
-                self.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), origin);
+                self.addresses.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), origin);
             }
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),
             Hosts::ID => self.dirty.paths |= self.node_addresses.reload(&self.mesh, origin),
-            NativeRecords::ID => self.dirty.paths |= self.native.is_enabled(),
+            NativeRecords::ID => self.dirty.paths |= self.paths.native.is_enabled(),
             Advertisements::ID | RouteSites::ID => self.dirty.paths |= self.subnets.reload(&self.mesh, origin),
             FloatingEntries::ID => self.floating.peer_changed(&self.mesh, origin),
             PoolDefinitions::ID | PoolMembers::ID => self.dirty.paths |= self.pools.peer_changed(&self.mesh, origin),
@@ -182,8 +183,8 @@ impl Node {
     fn admission_changed(&mut self, now: Instant, peer: PeerId) {
         // A refused peer loses its routes without waiting for a batch.
         self.dirty.overlay |= self.mesh.trust().excludes(peer);
-        self.allocator_feed.ring_changed(peer);
-        self.small_blocks.peer_changed(&self.mesh, peer);
+        self.addresses.feed.ring_changed(peer);
+        self.addresses.small_blocks.peer_changed(&self.mesh, peer);
         self.node_addresses.reload(&self.mesh, peer);
         self.subnets.reload(&self.mesh, peer);
         self.presence_changed(now, peer);
@@ -198,7 +199,7 @@ impl Node {
 
     fn record_changed(&mut self, now: Instant, peer: PeerId) {
         self.roster.peer_changed(&self.mesh, peer);
-        self.ephemeral.peer_changed(&self.mesh, peer);
+        self.addresses.ephemeral.peer_changed(&self.mesh, peer);
         self.io.keyring_peers_changed.insert(peer);
         self.floating.peer_changed(&self.mesh, peer);
         self.dirty.overlay |= self.pools.peer_changed(&self.mesh, peer);
@@ -210,8 +211,8 @@ impl Node {
 
     /// Something changed that the tunnel or the allocator knows about a node.
     pub(super) fn peer_changed(&mut self, peer: PeerId) {
-        self.tunnel_peers.peer_changed(peer);
-        self.allocator_feed.member_changed(peer);
+        self.paths.tunnel_peers.peer_changed(peer);
+        self.addresses.feed.member_changed(peer);
         self.dirty.paths = true;
     }
 
@@ -226,7 +227,7 @@ impl Node {
 
     pub(super) fn update_removed(&mut self, now: Instant) {
         let changed = self.mesh.update_removed();
-        self.quarantine.watch_removed(&self.mesh, &self.io.allocator.view());
+        self.addresses.quarantine.watch_removed(&self.mesh, &self.io.allocator.view());
         if !changed.is_empty() {
             changed.into_iter().for_each(|peer| self.record_changed(now, peer));
             self.peering.schedule_review(now);
@@ -269,8 +270,8 @@ impl Node {
         }
         let secrets = self.mesh.trust().secrets();
         self.fallback.set_secrets(secrets);
-        self.vxlan.set_secrets(secrets);
-        self.native.set_secrets(secrets);
+        self.paths.vxlan.set_secrets(secrets);
+        self.paths.native.set_secrets(secrets);
         self.io.tunnel.set_secrets(secrets.clone());
         self.peering.set_secrets(secrets, self.mesh.trust());
     }
@@ -309,18 +310,18 @@ impl Node {
     fn apply_effect(&mut self, now: Instant, effect: Effect) {
         if let Effect::Send { to, message } = &effect {
             let backoff = self.mesh.gossip().backoff();
-            if !self.retries.admit(now, *to, message, backoff) {
+            if !self.addresses.retries.admit(now, *to, message, backoff) {
                 return;
             }
-            self.group_commit.sent(now, self.mesh.me(), message, backoff);
+            self.addresses.group_commit.sent(now, self.mesh.me(), message, backoff);
         }
-        match self.publisher.apply(now, &mut self.mesh.writer(), effect) {
+        match self.addresses.publisher.apply(now, &mut self.mesh.writer(), effect) {
             // Gossip reports only the changes of other nodes.
             Some(publisher::Output::RemovalsChanged) => self.store_changed(now, Removals::ID, self.mesh.me()),
             Some(publisher::Output::PodsChanged) => {
                 let view = self.io.allocator.view();
                 // Labels give way to pods when the quota is full.
-                while !self.publisher.publish_pods(now, &mut self.mesh.writer(), &view.leases)
+                while !self.addresses.publisher.publish_pods(now, &mut self.mesh.writer(), &view.leases)
                     && self.labels.withdraw(now, &mut self.mesh.writer())
                 {}
             }
@@ -340,16 +341,16 @@ impl Node {
     /// Leases change all the time, so only the affected components are updated.
     fn view_changed(&mut self, now: Instant, leases: Vec<PodKey>) {
         let view = self.io.allocator.view();
-        if self.own.needs_new_lease(&view) {
+        if self.addresses.own.needs_new_lease(&view) {
             tracing::warn!("this node's overlay address now belongs to another node; leasing a new one");
             tokio::spawn(lease_own_address(self.io.allocator.clone()));
         }
-        let (own_changed, owners) = (self.own.update(&self.mesh, &view), self.owners.update(&view));
+        let (own_changed, owners) = (self.addresses.own.update(&self.mesh, &view), self.addresses.owners.update(&view));
         self.floating.view_changed();
         self.dirty.record |= own_changed;
         self.dirty.paths |= own_changed || !owners.is_empty();
         // The own address follows the first block, and one firewall update serves both.
-        self.dirty.overlay |= owners.contains(&self.mesh.me()) && !self.own.addresses().is_empty();
+        self.dirty.overlay |= owners.contains(&self.mesh.me()) && !self.addresses.own.addresses().is_empty();
         for node in owners {
             self.notify_policy(node);
             self.registry.node_changed(now, node);
@@ -357,9 +358,9 @@ impl Node {
         if own_changed || !leases.is_empty() {
             self.update_exports(now);
         }
-        self.dirty.overlay |= self.quarantine.update(&view);
+        self.dirty.overlay |= self.addresses.quarantine.update(&view);
         self.dirty.overlay |= self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
-        for (lease, (address, owner)) in self.quarantine.take_unreported(&view) {
+        for (lease, (address, owner)) in self.addresses.quarantine.take_unreported(&view) {
             self.lease_events.quarantined(&self.lease_model(lease), address, &self.mesh.peer_name(owner));
         }
         if !leases.is_empty() {
@@ -376,10 +377,10 @@ impl Node {
     pub(super) fn update_floating(&mut self, now: Instant) {
         let index_of = |name: &str| Some(self.io.netlink.link(name).ok()??.index);
         self.floating.probe(now, &self.io.allocator, &self.pods, index_of);
-        let changed = self.floating.update(now, &mut self.mesh.writer(), &self.io.allocator, &self.owners);
+        let changed = self.floating.update(now, &mut self.mesh.writer(), &self.io.allocator, &self.addresses.owners);
         if !changed.is_empty() {
             self.pods.set_floating(self.floating.local_holders(self.mesh.me()));
-            self.tunnel_peers.set_floating(self.floating.holders());
+            self.paths.tunnel_peers.set_floating(self.floating.holders());
             changed.into_iter().for_each(|node| self.notify_policy(node));
             // A failover does not wait for a batch.
             (self.dirty.paths, self.dirty.overlay) = (true, true);
@@ -396,7 +397,7 @@ impl Node {
         let due = self.mesh.gossip().poll_timeout().map_or(wake, |due| due.min(wake));
         self.mesh.gossip_mut().record_lag(now.saturating_duration_since(due));
         self.mesh.handle_timeout(now);
-        self.dirty.paths |= self.tunnel_peers.handle_timeout(now);
+        self.dirty.paths |= self.paths.tunnel_peers.handle_timeout(now);
         self.dirty.paths |= self.pools.needs_retry();
         if self.subnets.handle_timeout(now, &self.mesh, |peer| self.io.tunnel.path(peer)) {
             // A failover does not wait for a batch.
@@ -408,9 +409,9 @@ impl Node {
         if let Some(probes) = &mut self.io.probes
             && let Some(busy) = probes.poll_busy(now, || self.io.kernel.clear_sent_bytes())
         {
-            self.vxlan.set_busy(busy);
+            self.paths.vxlan.set_busy(busy);
         }
-        self.vxlan.handle_timeout(now, &self.mesh, self.peering.links(), |peer| self.io.tunnel.path(peer));
+        self.paths.vxlan.handle_timeout(now, &self.mesh, self.peering.links(), |peer| self.io.tunnel.path(peer));
         self.apply_vxlan_outputs();
         self.handle_native_timeout(now);
 
@@ -429,12 +430,12 @@ impl Node {
         }
 
         self.io.host_reader.handle_timeout(now);
-        if self.endpoints.is_due(now) {
+        if self.paths.endpoints.is_due(now) {
             self.update_endpoints(now);
         }
         let (config, view) = (self.mesh.config(), self.io.allocator.view());
-        let paths = (&self.path_monitor, &self.native);
-        if let Some(test) = self.self_test.poll(now, config, &view, self.own.addresses(), paths) {
+        let paths = (&self.paths.monitor, &self.paths.native);
+        if let Some(test) = self.paths.self_test.poll(now, config, &view, self.addresses.own.addresses(), paths) {
             let results = self.io.self_tests.clone();
             tokio::task::spawn_blocking(move || results.blocking_send(test()).is_ok());
         }
@@ -442,13 +443,13 @@ impl Node {
 
     pub(super) fn handle_vxlan_frame(&mut self, now: Instant, (interface, payload): Frame) {
         if self.io.kernel.clear_links().contains(interface) {
-            self.vxlan.handle_frame(now, self.mesh.me(), &payload);
+            self.paths.vxlan.handle_frame(now, self.mesh.me(), &payload);
             self.apply_vxlan_outputs();
         }
     }
 
     pub(super) fn apply_vxlan_outputs(&mut self) {
-        while let Some(output) = self.vxlan.poll_output() {
+        while let Some(output) = self.paths.vxlan.poll_output() {
             match output {
                 vxlan_peers::Output::Changed => self.dirty.overlay = true,
                 vxlan_peers::Output::CheckTunnel(peer) => {
@@ -465,17 +466,17 @@ impl Node {
     }
 
     pub(super) fn configure_native(&mut self, now: Instant, view: &View) {
-        if self.native.is_enabled() {
+        if self.paths.native.is_enabled() {
             let (holders, addresses, mtu) = (self.floating.holders(), self.host.addresses(), self.host.mtu());
             let inputs = native::Inputs { view, holders: &holders, addresses, mtu };
-            self.native.configure(now, &mut self.mesh.writer(), inputs, &mut self.io.netlink);
+            self.paths.native.configure(now, &mut self.mesh.writer(), inputs, &mut self.io.netlink);
         }
     }
 
     fn handle_native_timeout(&mut self, now: Instant) {
         let (tunnel, links) = (&self.io.tunnel, self.peering.links());
         let heard = |peer| tunnel.path(peer).and_then(|path| path.heard).max(links.last_received(peer));
-        let outcome = self.native.handle_timeout(now, &self.mesh, &self.vxlan, heard);
+        let outcome = self.paths.native.handle_timeout(now, &self.mesh, &self.paths.vxlan, heard);
         for peer in outcome.suspects {
             tunnel.open(peer);
             tunnel.ask(peer);
@@ -485,7 +486,7 @@ impl Node {
     }
 
     pub(super) fn handle_host_reading(&mut self, reading: Reading) {
-        self.dirty.paths |= self.native.reread_underlay(self.mesh.config(), &mut self.io.netlink);
+        self.dirty.paths |= self.paths.native.reread_underlay(self.mesh.config(), &mut self.io.netlink);
         self.dirty.paths |= self.subnets.have_networks_changed(self.mesh.config());
         match self.io.host_reader.end(reading).map(|underlay| self.host.update(&self.mesh, underlay)) {
             Ok(true) => {
@@ -517,13 +518,13 @@ impl Node {
     pub(super) fn update_endpoints(&mut self, now: Instant) {
         let (tunnel, callers) = (&self.io.tunnel, self.peering.links().inbound());
         let dialled: Vec<_> = callers.filter_map(|peer| tunnel.probe_sample(peer)?.reflexive_address).collect();
-        if self.endpoints.update(now, &self.host.endpoints(), &tunnel.seen_at(), &dialled) {
+        if self.paths.endpoints.update(now, &self.host.endpoints(), &tunnel.seen_at(), &dialled) {
             self.endpoints_changed();
         }
     }
 
     pub(super) fn endpoints_changed(&mut self) {
-        self.peering.set_own_endpoints(self.endpoints.certain(self.host.endpoints()));
+        self.peering.set_own_endpoints(self.paths.endpoints.certain(self.host.endpoints()));
         self.dirty.record = true;
     }
 }

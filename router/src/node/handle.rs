@@ -123,8 +123,8 @@ impl NodeHandle {
     /// Returns once the kernel isolates every lease that has been granted.
     pub(crate) async fn apply_isolation(&self) -> Result<Result<(), KernelError>, NodeGone> {
         let applied = self.ask(|node| {
-            node.update_pools(Instant::now());
-            node.io.kernel.put(node.overlay())
+            let desired = node.desired_now(Instant::now());
+            node.io.kernel.install(desired, None)
         });
         Ok(applied.await?.await)
     }
@@ -156,23 +156,23 @@ impl NodeHandle {
         fn readiness() -> (model::Status, bool) =
             (node.status(), node.blocks_rollout());
         fn metrics() -> (model::StatusReport, model::PathsReport, Option<MetricsSnapshot>, Work) =
-            (node.status_report(), node.paths_report(), node.names_counted(), node.work());
+            (node.status_report(), node.paths_report(), node.dns_metrics(), node.work());
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
         fn bgp() -> Arc<model::Bgp> = Arc::clone(&node.health.bgp);
-        fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_heard_of_others();
+        fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_synced_pods();
         fn own_prefixes() -> OwnPrefixes = own_prefixes(node);
         fn is_in_pod_range(address: IpAddr) -> bool =
             node.mesh.config().overlay_ranges().iter().any(|range| range.contains(&address));
         fn floating_addresses() -> model::FloatingAddresses =
-            node.floating.report(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()));
+            node.floating.report(Context::new(&node.mesh, &node.addresses.owners, &node.io.allocator.view()));
         fn check_not_floating(address: Ipv4Addr) -> Result<(), FloatingError> =
             node.floating.check_fixed(&node.mesh, address);
         fn begin_floating(new: Declaration) -> Result<(), FloatingError> =
-            node.floating.begin(Instant::now(), Context::new(&node.mesh, &node.owners, &node.io.allocator.view()), new);
+            node.floating.begin(Instant::now(), Context::new(&node.mesh, &node.addresses.owners, &node.io.allocator.view()), new);
         fn floating_readiness(new: Declaration) -> Result<(), FloatingError> =
-            node.floating.readiness(Context::new(&node.mesh, &node.owners, &node.io.allocator.view()), &new);
+            node.floating.readiness(Context::new(&node.mesh, &node.addresses.owners, &node.io.allocator.view()), &new);
         fn commit_floating(new: Declaration) -> Result<(), FloatingError> =
             node.floating.commit(&node.io.allocator, new);
         fn abort_floating(pod: PodKey) -> () = node.floating.abort(&pod);
@@ -195,13 +195,13 @@ impl NodeHandle {
         };
         fn peers_report() -> model::PeersReport = {
             node.update_endpoints(Instant::now());
-            node.ephemeral.report(node.peers())
+            node.addresses.ephemeral.report(node.peers())
         };
         fn nicknames(nodes: Vec<PeerId>) -> Vec<String> = nodes.iter().map(|id| node.mesh.nickname(*id)).collect();
         fn is_trusted(peer: PeerId) -> bool = node.mesh.is_trusted(peer);
         fn is_in_service_range(address: IpAddr) -> bool =
             node.mesh.config().service_ranges.iter().any(|range| range.contains(&address));
-        fn with_nicknames(text: String) -> String = node.with_names(&text);
+        fn with_nicknames(text: String) -> String = node.with_nicknames(&text);
         fn removal_target(name: String, force: bool) -> Result<model::PeerName, NameError> =
             node.removal_target(&name, force);
         fn mesh_links() -> model::MeshLinks = node.mesh_links();
@@ -209,7 +209,7 @@ impl NodeHandle {
         fn connect(target: Target) -> () = node.connect(target);
         fn forget(target: Target) -> bool = node.forget(&target);
         fn clusters() -> model::Clusters = node.clusters();
-        fn revoke_cluster(name: String) -> Result<model::RevokedCluster, ClusterError> = node.cut_off(&name);
+        fn revoke_cluster(name: String) -> Result<model::RevokedCluster, ClusterError> = node.revoke_cluster(&name);
         fn admit_cluster(name: String) -> Result<(), ClusterError> = node.admit_cluster(&name);
         fn secrets_reloaded() -> () = node.secrets_reloaded();
         fn secrets_refused(reason: String) -> () = node.secrets_refused(&reason);
@@ -218,17 +218,17 @@ impl NodeHandle {
         fn probe_tunnel(peer: PeerId) -> bool = node.io.tunnel.probe(peer);
         fn last_tunnel_probe(peer: PeerId) -> Option<ProbeSample> = node.io.tunnel.probe_sample(peer);
         fn probe_vxlan(peer: PeerId) -> bool =
-            node.native.probe_now(Instant::now(), peer) || node.vxlan.probe_now(Instant::now(), peer);
-        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.native.last_probe(peer).or_else(|| node.vxlan.last_probe(peer));
-        fn native_report() -> Option<model::NativeRouting> = node.native.report();
+            node.paths.native.probe_now(Instant::now(), peer) || node.paths.vxlan.probe_now(Instant::now(), peer);
+        fn last_vxlan_probe(peer: PeerId) -> Option<(Instant, Duration)> = node.paths.native.last_probe(peer).or_else(|| node.paths.vxlan.last_probe(peer));
+        fn native_report() -> Option<model::NativeRouting> = node.paths.native.report();
         fn direct_endpoint(peer: PeerId) -> Option<SocketAddr> =
             node.io.tunnel.path(peer).as_ref().and_then(paths::report::direct_endpoint);
         fn kernel_addresses() -> meshwork_sys::Result<Vec<IpAddr>> =
             node.io.netlink.all_addresses().map(|all| all.iter().map(|(_, address)| address.net.addr()).collect());
         fn relay_limit() -> u32 = node.mesh.config().relay_limit;
         fn inbound_probes() -> InboundProbes = node.io.control_queue.inbound_probes().clone();
-        fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.seal(Instant::now(), &peer, on);
-        fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.give_way(&channel);
+        fn force_encryption(peer: String, on: bool) -> Result<(), NameError> = node.force_encryption(Instant::now(), &peer, on);
+        fn hand_over(channel: Arc<HandoverChannel>) -> Result<(), HandoverError> = node.hand_over(&channel);
 
         fn keyring_peers() -> PeerView = PeerView::new(&node.mesh, node.peering.neighbour_addresses());
         fn watch_keyring_peers() -> Arc<Notify> = node.io.keyring_peers_changed.watch();
@@ -254,53 +254,53 @@ impl NodeHandle {
         fn known_holders() -> KnownHolders = node.known_holders();
         fn holder_of(address: Ipv4Addr, block: Ipv4Net) -> Option<String> = node.holder_of(address, block);
         fn drain() -> () = node.drain();
-        fn is_draining() -> bool = node.own.is_draining();
+        fn is_draining() -> bool = node.addresses.own.is_draining();
         fn cancel_drain() -> () = node.cancel_drain();
-        fn disk_trusted() -> () = node.trusted();
+        fn disk_trusted() -> () = node.disk_trusted();
         fn leases() -> Vec<model::Lease> = node.leases();
         fn lease_model(lease: Lease) -> model::Lease = node.lease_model(&lease);
         fn find_lease(sandbox: String, interface: String) -> Option<model::Lease> =
             node.find_lease(&sandbox, &interface);
         fn watch_pods() -> (Vec<model::Lease>, Watcher<PodChange>) = node.watch_pods();
         fn detach(sandbox: String, interface: Option<String>) -> Vec<String> =
-            node.retire(&sandbox, interface.as_deref());
+            node.detach_sandbox(&sandbox, interface.as_deref());
         fn unroute(links: Vec<String>) -> () = links.iter().for_each(|link| node.unconfirm(link));
-        fn begin_reclaim(lease: Lease, reason: String) -> () = node.retire_unchanged(&lease, reason);
-        fn end_reclaim(lease: PodKey) -> () = node.retired(&lease);
+        fn begin_reclaim(lease: Lease, reason: String) -> () = node.begin_reclaim(&lease, reason);
+        fn end_reclaim(lease: PodKey) -> () = node.end_reclaim(&lease);
 
         fn add_dns_record(name: String, data: NameData, ttl_s: u32) -> Result<Vec<NameRecord>, StaticRecordError> =
-            node.give_name(&name, data, ttl_s);
+            node.add_dns_record(&name, data, ttl_s);
         fn remove_dns_records(name: String, matches: impl Fn(&NameData) -> bool + Send + 'static)
-            -> Option<Vec<NameRecord>> = node.take_name(&name, matches);
+            -> Option<Vec<NameRecord>> = node.remove_dns_records(&name, matches);
         fn shared_services() -> Services = node.shared_services();
         fn set_exports(source: String, exports: Vec<ExportedService>) -> Result<Vec<ExportedService>, ExportError> =
-            node.offer(&source, exports).map(|()| node.offered_by(&source));
+            node.set_exports(&source, exports).map(|()| node.exports_of(&source));
         fn set_host_export(key: ServiceKey, record: Option<ServiceRecord>)
-            -> Result<Option<Vec<ExportedService>>, ExportError> = node.offer_by_hand(key, record);
+            -> Result<Option<Vec<ExportedService>>, ExportError> = node.set_host_export(key, record);
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
         fn unencrypted_paths(peer: PeerId) -> Permitted =
-            Permitted { vxlan: node.vxlan.is_allowed(peer), native: node.native.is_allowed(&node.vxlan, peer) };
+            Permitted { vxlan: node.paths.vxlan.is_allowed(peer), native: node.paths.native.is_allowed(&node.paths.vxlan, peer) };
         fn cluster_domain() -> Option<String> =
             Some(node.mesh.config().dns.as_ref()?.cluster.as_ref()?.domain.to_string());
         fn is_hidden() -> bool = node.is_hidden();
 
         fn multicast() -> model::Multicast = node.multicast();
-        fn multicast_links() -> BTreeMap<u32, String> = node.group_links();
-        fn watch_multicast_links() -> Arc<Notify> = node.other_group_links();
-        fn set_multicast_verdicts(verdicts: Option<Arc<Verdicts>>) -> () = node.set_group_verdicts(verdicts);
+        fn multicast_links() -> BTreeMap<u32, String> = node.multicast_links();
+        fn watch_multicast_links() -> Arc<Notify> = node.watch_multicast_links();
+        fn set_multicast_verdicts(verdicts: Option<Arc<Verdicts>>) -> () = node.set_multicast_verdicts(verdicts);
 
         fn exchange_labels(exchange: LabelExchange) -> () = node.exchange_labels(exchange);
         fn shared_labels() -> SharedLabels = node.shared_labels();
         fn node_pods(nodes: BTreeSet<PeerId>) -> Vec<NodePods> = nodes.iter().map(|id| node.node_pods(*id)).collect();
         fn all_node_pods() -> Vec<NodePods> = node.all_node_pods();
         fn watch_node_pods() -> (Vec<NodePods>, Watcher<PeerId>) = node.watch_node_pods();
-        fn has_synced_pods() -> bool = node.has_heard_of_others();
+        fn has_synced_pods() -> bool = node.has_synced_pods();
     }
 }
 
 fn own_prefixes(node: &Node) -> OwnPrefixes {
-    let (me, view, is_draining) = (node.mesh.me(), node.io.allocator.view(), node.own.is_draining());
+    let (me, view, is_draining) = (node.mesh.me(), node.io.allocator.view(), node.addresses.own.is_draining());
     let mut blocks = IpNet::aggregate(&Vec::from_iter(prefixes_of(node.mesh.config(), &view, me)));
     // The IPv6 prefix is never transferred.
     blocks.retain(|block| block.addr().is_ipv4() || !is_draining || !view.leases.values().all(Lease::is_node));

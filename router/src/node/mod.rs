@@ -6,13 +6,16 @@
 //!
 //! - this file: construction, and the order in which changes take effect ([`Node::settle`])
 //! - [`event_loop`]: waiting for events, and shutdown
+//! - [`addresses`]: the components around the allocator
 //! - [`batching`]: how long changes are collected in a large mesh
 //! - [`dispatch`]: which components each event concerns
 //! - [`outputs`]: the state that is derived from the components
 //! - [`status`]: health, counters and events
 //! - [`requests`]: what the API and background tasks can ask, through a [`NodeHandle`]
 
+mod addresses;
 mod batching;
+mod compat;
 mod dispatch;
 pub(crate) mod event_loop;
 mod group_commit;
@@ -34,19 +37,17 @@ use meshwork_sys::netlink::Netlink;
 use meshwork_wire::record::Encryption;
 use tokio::sync::mpsc;
 
-use self::batching::Batch;
-use self::group_commit::GroupCommit;
+use self::addresses::Addresses;
+use self::batching::Pacing;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
 use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
-use self::retry_limiter::RetryLimiter;
 pub use crate::compat::node::*;
 use crate::config::{ExemptPort, Resolved};
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::subnet_traffic::MeshPorts;
 use crate::datapath::kernel::underlay::Underlay;
-use crate::datapath::kernel::vxlan::inherited;
 use crate::datapath::node_addresses::NodeAddresses;
 pub use crate::datapath::pods::host_interface;
 use crate::datapath::pods::{LocalPods, existing_links};
@@ -55,16 +56,9 @@ use crate::dns::static_records::StaticRecords;
 use crate::dns::zone::MeshZone;
 use crate::fallback::Fallback;
 use crate::floating::Floating;
-use crate::ipam::ephemeral::EphemeralNodes;
-use crate::ipam::feed::AllocatorFeed;
 pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
-use crate::ipam::own_address::OwnAddress;
 pub use crate::ipam::own_address::lease_own_address;
-use crate::ipam::owners::Owners;
-use crate::ipam::publisher::Publisher;
-use crate::ipam::quarantine::Quarantine;
 use crate::ipam::report::RingEvents;
-use crate::ipam::small_blocks::SmallBlocks;
 pub use crate::membership::clusters::ClusterError;
 pub use crate::membership::names::NameError;
 use crate::membership::roster::Roster;
@@ -77,13 +71,8 @@ use crate::observe::leases::{LeaseEvents, MAX_POD_CHANGES};
 pub use crate::observe::log::EventClock;
 use crate::observe::log::EventLog;
 use crate::observe::work::Work;
-use crate::paths::endpoints::Endpoints;
-use crate::paths::monitor::PathMonitor;
-use crate::paths::native::NativeRouting;
+use crate::paths::Paths;
 use crate::paths::probe_socket::{MAX_QUEUED_FRAMES, ProbeSocket};
-use crate::paths::self_test::SelfTest;
-use crate::paths::tunnel_peers::TunnelPeers;
-use crate::paths::vxlan_peers::VxlanPeers;
 use crate::peering::duplicates::RollbackDetector;
 use crate::peering::manager::Peering;
 use crate::policy::labels::Labels;
@@ -93,7 +82,6 @@ use crate::services::exports::Exports;
 pub use crate::services::exports::{ExportError, HOST};
 use crate::services::registry::Registry;
 use crate::subnets::Subnets;
-use crate::throttle::Throttle;
 
 /// Bounds how late a failure of the tunnel is noticed.
 const MAX_SLEEP: Duration = Duration::from_secs(2);
@@ -103,10 +91,7 @@ pub struct Node {
     io: Io,
     process: Process,
     dirty: Dirty,
-    /// Limits the CPU share of [`Self::reconcile`].
-    throttle: Throttle,
-    allocator_batch: Batch,
-    datapath_batch: Batch,
+    pacing: Pacing,
     work: Work,
 
     mesh: Mesh,
@@ -116,15 +101,7 @@ pub struct Node {
     rollback: RollbackDetector,
     rpc: Rpc,
 
-    allocator_feed: AllocatorFeed,
-    small_blocks: SmallBlocks,
-    ephemeral: EphemeralNodes,
-    publisher: Publisher,
-    retries: RetryLimiter,
-    group_commit: GroupCommit,
-    owners: Owners,
-    own: OwnAddress,
-    quarantine: Quarantine,
+    addresses: Addresses,
     pools: Pools,
 
     host: Host,
@@ -132,10 +109,7 @@ pub struct Node {
     subnets: Subnets,
     floating: Floating,
     pods: LocalPods,
-    endpoints: Endpoints,
-    tunnel_peers: TunnelPeers,
-    vxlan: VxlanPeers,
-    native: NativeRouting,
+    paths: Paths,
 
     zone: MeshZone,
     static_records: StaticRecords,
@@ -148,8 +122,6 @@ pub struct Node {
     health: Health,
     lease_events: LeaseEvents,
     ring_events: RingEvents,
-    path_monitor: PathMonitor,
-    self_test: SelfTest,
 }
 
 struct Process {
@@ -188,8 +160,6 @@ impl Node {
         mesh.remember(restored.peers.clone());
 
         let pods = LocalPods::new(&view.leases, &existing_links(&mut netlink));
-        let vxlan_paths = inherited(&mut netlink)
-            .inspect_err(|error| tracing::warn!(%error, "failed to read the VXLAN paths; validating them again"));
         let ((frame_sender, frames), (self_test_sender, self_tests)) =
             (mpsc::channel(MAX_QUEUED_FRAMES), mpsc::channel(1));
         let probes =
@@ -222,9 +192,7 @@ impl Node {
                 handed_over: false,
             },
             dirty: Dirty { record: true, paths: true, overlay: true, address_events: true },
-            throttle: Throttle::new(now),
-            allocator_batch: Batch::default(),
-            datapath_batch: Batch::default(),
+            pacing: Pacing::new(now),
             work: Work::default(),
             rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity), crate::access::callers_of),
             fallback: Fallback::new(
@@ -237,27 +205,11 @@ impl Node {
             peering: Peering::new(now, &mesh, parts.control, identity, run),
             roster: Roster::new(now, restored.peers.clone()),
             rollback: RollbackDetector::default(),
-            allocator_feed: AllocatorFeed::default(),
-            small_blocks: SmallBlocks::new(now, &mut mesh.writer()),
-            ephemeral: EphemeralNodes::new(
-                now,
-                &mut mesh.writer(),
-                settings.ephemeral_timeout_s,
-                restored.ephemeral_nodes.clone(),
-            ),
-            publisher: Publisher::default(),
-            retries: RetryLimiter::default(),
-            group_commit: GroupCommit::default(),
-            owners: Owners::default(),
-            own: OwnAddress::new(&view),
-            quarantine: Quarantine::default(),
+            addresses: Addresses::new(now, &mut mesh, settings, &allocator, &view),
             pools: Pools::new(now, &mut mesh.writer(), restored.pools.as_deref(), allocator.local_pools()),
             host: Host::new(parts.underlay, parts.listen, parts.mtu, restored.exposed),
             node_addresses: NodeAddresses::new(&config, exempt_ports),
-            endpoints: Endpoints::new(now, &config),
-            tunnel_peers: TunnelPeers::default(),
-            vxlan: VxlanPeers::new(now, &mesh, vxlan_paths.unwrap_or_default()),
-            native: NativeRouting::start(now, &mesh, settings.native_routing, &mut netlink),
+            paths: Paths::start(now, &mesh, settings.native_routing, &mut netlink),
             zone: MeshZone::new(now, mesh.me()),
             static_records: StaticRecords::new(now, &mut mesh.writer(), restored.dns_records.clone()),
             exports: Exports::new(restored.exports.clone()),
@@ -268,8 +220,6 @@ impl Node {
             health: Health::default(),
             lease_events: LeaseEvents::new(events, &view.leases, |lease| pods.is_confirmed(&host_interface(lease))),
             ring_events: RingEvents::new(&view),
-            path_monitor: PathMonitor::default(),
-            self_test: SelfTest::new(now),
             floating: Floating::new(now, &mesh),
             subnets,
             pods,
@@ -291,7 +241,6 @@ impl Node {
                 keyring_peers_changed: Default::default(),
             },
         };
-        node.owners.update(&view);
         node.peer_changed(node.mesh.me());
         node.endpoints_changed();
         node.update_exports(now);
@@ -300,21 +249,17 @@ impl Node {
     }
 
     fn poll_timeout(&self, now: Instant) -> Instant {
-        let throttled = |batch: &Batch| batch.poll_timeout().map(|at| at.max(self.throttle.ready_at()));
         let timers = [
             self.mesh.poll_timeout(),
-            self.tunnel_peers.poll_timeout(),
+            self.paths.poll_timeout(now),
             self.subnets.poll_timeout(),
             self.floating.poll_timeout(),
-            self.group_commit.poll_timeout(now),
+            self.addresses.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
             self.fallback.poll_timeout(),
             self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
-            self.vxlan.poll_timeout(now),
-            self.native.poll_timeout(),
-            throttled(&self.allocator_batch),
-            throttled(&self.datapath_batch),
+            self.pacing.poll_timeout(),
             self.io.host_reader.timeout(),
             self.subscriptions.poll_timeout(),
             self.labels.poll_timeout(now),
@@ -330,7 +275,7 @@ impl Node {
         if let Some(failure) = self.io.tunnel.failure() {
             self.process.fatal = Some(FatalError::Tunnel(failure.to_owned()));
         }
-        for peer in self.ephemeral.review(now, &self.mesh, &self.io.allocator.view()) {
+        for peer in self.addresses.ephemeral.review(now, &self.mesh, &self.io.allocator.view()) {
             self.mesh.gossip_mut().forget(peer);
         }
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
@@ -357,15 +302,15 @@ impl Node {
     /// Sets the deadlines of outdated outputs. Only other nodes' changes wait for a batch.
     fn schedule_batches(&mut self, now: Instant) {
         let batched = now + batching::window(self.mesh.records().len(), self.mesh.gossip().backoff());
-        if self.allocator_feed.is_pending() {
-            let needs_address = self.own.addresses().is_empty();
-            let deadline = self.allocator_feed.deadline(now, if needs_address { now } else { batched });
-            self.allocator_batch.schedule(deadline.max(now + batching::urgent_window(self.mesh.gossip().backoff())));
+        if self.addresses.feed.is_pending() {
+            let needs_address = self.addresses.own.addresses().is_empty();
+            let deadline = self.addresses.feed.deadline(now, if needs_address { now } else { batched });
+            self.pacing.allocator.schedule(deadline.max(now + batching::urgent_window(self.mesh.gossip().backoff())));
         }
         if self.dirty.record || self.dirty.overlay {
-            self.datapath_batch.schedule(now);
+            self.pacing.datapath.schedule(now);
         } else if self.dirty.paths {
-            self.datapath_batch.schedule(batched);
+            self.pacing.datapath.schedule(batched);
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{datapath, dns, ipam};
 impl Node {
     /// Updates this node's record, the allocator, the tunnel and the kernel, in that order, as far as they are due.
     pub(super) fn reconcile(&mut self, now: Instant) {
-        if now < self.throttle.ready_at() {
+        if now < self.pacing.throttle.ready_at() {
             return;
         }
         let (start, passes) = (Instant::now(), self.work.reconciliations);
@@ -27,14 +27,14 @@ impl Node {
             self.node_addresses.publish(now, &mut self.mesh.writer(), self.host.addresses());
             self.fallback.publish(now, &mut self.mesh.writer(), self.host.addresses());
         }
-        if self.allocator_batch.take_due(now) {
+        if self.pacing.allocator.take_due(now) {
             self.update_allocator(now);
         }
-        if self.datapath_batch.take_due(now) {
+        if self.pacing.datapath.take_due(now) {
             self.update_datapath(now);
         }
         if self.work.reconciliations > passes {
-            self.throttle.charge(start, Instant::now());
+            self.pacing.throttle.charge(start, Instant::now());
         }
     }
 
@@ -42,13 +42,13 @@ impl Node {
         self.work.reconciliations += 1;
         // The allocator must not hear of a peer that this refuses.
         self.update_bindings(now);
-        if self.allocator_feed.has_member_changes() {
+        if self.addresses.feed.has_member_changes() {
             self.update_removed(now);
             self.peering.discover(now, &self.mesh);
         }
-        self.ephemeral.flush(|nodes| self.io.allocator.set_ephemeral_nodes(nodes));
-        self.small_blocks.flush(|peers| self.io.allocator.set_small_block_peers(peers));
-        self.allocator_feed.flush(
+        self.addresses.ephemeral.flush(|nodes| self.io.allocator.set_ephemeral_nodes(nodes));
+        self.addresses.small_blocks.flush(|peers| self.io.allocator.set_small_block_peers(peers));
+        self.addresses.feed.flush(
             now,
             &self.mesh,
             |target| self.peering.peer_at(target),
@@ -66,30 +66,30 @@ impl Node {
             let mut local = Vec::from_iter(self.local_prefixes(&view));
             if let Some(traffic) = self.subnets.update(now, &mut self.mesh.writer(), |peer| self.io.tunnel.path(peer)) {
                 local.extend(&traffic.advertised);
-                self.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
+                self.paths.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());
                 features.subnets = Some(Arc::new(traffic));
             }
             if let Some(mut traffic) = self.node_addresses.desired(&self.mesh) {
                 self.subnets.filter_hosts(&self.mesh, &mut traffic.peers);
                 local.extend(traffic.own.iter().copied().map(ipnet::IpNet::from));
-                self.tunnel_peers.set_hosts(&traffic.peers);
+                self.paths.tunnel_peers.set_hosts(&traffic.peers);
                 features.nodes = Some(Arc::new(traffic));
             }
             self.io.tunnel.set_local(local);
-            let (changed, removed) = self.tunnel_peers.take_changes(now, &self.mesh, &view, links);
+            let (changed, removed) = self.paths.tunnel_peers.take_changes(now, &self.mesh, &view, links);
             if !changed.is_empty() || !removed.is_empty() {
                 self.work.peer_updates += (changed.len() + removed.len()) as u64;
                 self.io.tunnel.update_peers(changed, &removed);
             }
-            self.vxlan.configure(now, &self.mesh, &view, links, self.host.addresses(), self.host.mtu());
+            self.paths.vxlan.configure(now, &self.mesh, &view, links, self.host.addresses(), self.host.mtu());
             self.apply_vxlan_outputs();
             self.configure_native(now, &view);
             self.dirty.overlay = true;
         }
         if std::mem::take(&mut self.dirty.overlay) {
-            self.sync_pools(now, &mut features);
+            self.update_pools(now, &mut features);
             self.update_dns_clients();
-            features.native = self.native.flush(&self.vxlan).map(Arc::new);
+            features.native = self.paths.native.flush(&self.paths.vxlan).map(Arc::new);
             features.tcp_listener = self.fallback.listening();
             self.io.kernel.submit(Desired { overlay: self.overlay(), features });
             self.subscriptions.links_changed();
@@ -99,18 +99,12 @@ impl Node {
     /// The desired state for a request that cannot wait for the next batch. The caller must pass it to the kernel.
     pub(super) fn desired_now(&mut self, now: Instant) -> Desired {
         let mut features = self.io.kernel.features();
-        self.sync_pools(now, &mut features);
+        self.update_pools(now, &mut features);
         Desired { overlay: self.overlay(), features }
     }
 
-    /// Queues a desired state that isolates every lease.
-    pub(super) fn update_pools(&mut self, now: Instant) {
-        let desired = self.desired_now(now);
-        self.io.kernel.submit(desired);
-    }
-
     /// Must precede every desired state that has a new pod.
-    fn sync_pools(&mut self, now: Instant, features: &mut Features) {
+    fn update_pools(&mut self, now: Instant, features: &mut Features) {
         self.pools.update(now, &mut self.mesh.writer());
         self.pools.flush(|table, catalog| self.io.allocator.set_pools(table, Some(catalog)).is_some());
         self.pools.set_local(now, &mut self.mesh.writer(), self.io.allocator.local_pools());
@@ -128,7 +122,8 @@ impl Node {
                 self.zone.node_changed(self.mesh.me());
                 self.io.store.save_in_background("the deletion of a DNS record", Update::DnsRecords(name, records));
             }
-            let updates = self.zone.take_updates(&self.mesh, self.own.addresses(), leases, self.static_records.all());
+            let updates =
+                self.zone.take_updates(&self.mesh, self.addresses.own.addresses(), leases, self.static_records.all());
             server.book().change(|zones| dns::zone::put_records(&mut zones.mesh, &self.mesh, updates));
         }
         if (self.zone.poll_reach(now) || is_due)
@@ -167,7 +162,7 @@ impl Node {
     }
 
     pub(super) fn update_multicast(&mut self, now: Instant) {
-        let (view, host) = (self.io.allocator.view(), self.host.is_exposed().then(|| self.own.addresses()));
+        let (view, host) = (self.io.allocator.view(), self.host.is_exposed().then(|| self.addresses.own.addresses()));
         let index_of = |name: &str| Some(self.io.netlink.link(name).ok()??.index);
         let links_changed = self.subscriptions.update_links(now, &self.pods, &view, host, index_of);
         if links_changed {
@@ -187,7 +182,7 @@ impl Node {
     }
 
     pub(super) fn update_exports(&mut self, now: Instant) {
-        let host: &[IpAddr] = if self.host.is_exposed() { self.own.addresses() } else { &[] };
+        let host: &[IpAddr] = if self.host.is_exposed() { self.addresses.own.addresses() } else { &[] };
         for (source, exports) in self.exports.update(now, &mut self.mesh.writer(), &self.io.allocator.view(), host) {
             self.io.store.save_in_background("the withdrawal of a service endpoint", Update::Exports(source, exports));
         }
@@ -206,15 +201,15 @@ impl Node {
                 if change.via.is_empty() {
                     self.peering.direct_path_found(now, change.peer);
                 }
-                self.path_monitor.path_changed(&self.mesh, change);
+                self.paths.monitor.path_changed(&self.mesh, change);
             }
         }
         if now >= self.schedule.poll_timeout() {
             let (start, events) = (Instant::now(), self.mesh.events());
-            self.io.kernel.take_events().into_iter().for_each(|event| datapath::record_news(events, event));
+            self.io.kernel.take_events().into_iter().for_each(|event| datapath::record_event(events, event));
             let paths = self.paths().paths;
-            self.dirty.paths |= self.tunnel_peers.paths_sampled(now, &paths);
-            self.dirty.overlay |= self.path_monitor.update(&self.mesh, paths, self.host.mtu());
+            self.dirty.paths |= self.paths.tunnel_peers.paths_sampled(now, &paths);
+            self.dirty.overlay |= self.paths.monitor.update(&self.mesh, paths, self.host.mtu());
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, faults) = (self.is_ready(&kernel, &ipam), self.faults(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &faults);
@@ -239,8 +234,8 @@ impl Node {
             noise_key: self.process.noise_key,
             prefers_aes: self.process.prefers_aes,
             encryption: config.encryption,
-            endpoints: self.endpoints.advertised(self.host.endpoints()),
-            overlay: self.own.addresses().to_vec(),
+            endpoints: self.paths.endpoints.advertised(self.host.endpoints()),
+            overlay: self.addresses.own.addresses().to_vec(),
             clear: local_terms(config, self.host.addresses()),
             ranges: Ranges { v4: config.range4, v6: config.range6 },
             node_uid: config.node_uid.clone(),
@@ -258,8 +253,8 @@ impl Node {
             range4: config.range4,
             range6: config.range6,
             abroad: config.other_ranges.iter().copied().collect(),
-            own4: ipam::first_v4(self.own.addresses()),
-            own6: ipam::first_v6(self.own.addresses()),
+            own4: ipam::first_v4(self.addresses.own.addresses()),
+            own6: ipam::first_v6(self.addresses.own.addresses()),
             local: self.local_prefixes(&view),
             peers: peers.collect(),
             pods: self.pods.linked(&view),
@@ -267,8 +262,8 @@ impl Node {
             unmasqueraded: self.pods.special(&view, |lease| lease.origin.unmasqueraded),
             exposed: self.host.is_exposed(),
             mtu: self.host.mtu(),
-            narrow: self.path_monitor.reduced_mtus(mesh, &self.vxlan, self.host.mtu()),
-            clear: self.vxlan.desired(mesh, &view, self.host.addresses()),
+            narrow: self.paths.monitor.reduced_mtus(mesh, &self.paths.vxlan, self.host.mtu()),
+            clear: self.paths.vxlan.desired(mesh, &view, self.host.addresses()),
             services: self.registry.frontends(),
             dns_only: dns::dedicated_addresses(config, &dns),
             dns_by_tun: config.dns_host,

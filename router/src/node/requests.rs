@@ -1,5 +1,5 @@
 //! Requests from the API and from background tasks, each passed to the component that owns the state. The public methods
-//! keep their released names; [`super::NodeHandle`] is the interface for new code.
+//! are released; [`super::NodeHandle`] is the interface for new code.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,7 +13,6 @@ use meshwork_api::model::{self, IpamSummary, PeerName};
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
 use meshwork_dns::MetricsSnapshot;
-use meshwork_identity::Secrets;
 use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
 use meshwork_tunnel::{PathStatus, Verdicts};
@@ -51,13 +50,8 @@ impl Node {
     }
 
     /// Adds nicknames to the peer ids in a message.
-    pub fn with_names(&self, text: &str) -> String {
+    pub(super) fn with_nicknames(&self, text: &str) -> String {
         names::with_nicknames(&self.mesh, text)
-    }
-
-    /// Resolves the argument of `meshctl peer remove`.
-    pub fn to_remove(&self, name: &str) -> Result<PeerName, NameError> {
-        self.removal_target(name, false)
     }
 
     pub(super) fn removal_target(&self, name: &str, force: bool) -> Result<PeerName, NameError> {
@@ -92,7 +86,7 @@ impl Node {
     }
 
     /// Revokes a cluster's secret on all nodes. Returns the peers whose blocks remain to be taken over.
-    pub fn cut_off(&mut self, cluster: &str) -> Result<model::RevokedCluster, ClusterError> {
+    pub(super) fn revoke_cluster(&mut self, cluster: &str) -> Result<model::RevokedCluster, ClusterError> {
         let peers = clusters::check_revocable(&self.mesh, cluster)?;
         if !self.mesh.trust().is_revoked(cluster) {
             let record = self.mesh.trust().next_revocation(cluster, true);
@@ -109,12 +103,6 @@ impl Node {
         let record = self.mesh.trust().next_revocation(cluster, false);
         self.apply_revocation(Instant::now(), cluster, record, "`meshctl cluster admit` restored its secret");
         Ok(())
-    }
-
-    /// Replaces the secrets and closes the links whose secret is no longer accepted.
-    pub fn set_secrets(&mut self, secrets: Secrets) {
-        self.secrets_reloaded();
-        self.apply_secrets(Instant::now(), secrets);
     }
 
     pub(super) fn secrets_reloaded(&self) {
@@ -134,7 +122,7 @@ impl Node {
     pub(super) fn paths_report(&self) -> model::PathsReport {
         let (paths, tcp) = self.describe_paths(self.io.tunnel.paths());
         let mut report = paths::report::with_idle_peers(&self.mesh, paths, self.io.tunnel.idle_peers());
-        (report.tcp, report.native) = (tcp, self.native.report());
+        (report.tcp, report.native) = (tcp, self.paths.native.report());
         report
     }
 
@@ -149,25 +137,25 @@ impl Node {
     /// Also returns the peers whose path starts with TCP.
     fn describe_paths(&self, tunnel: Vec<PathStatus>) -> (model::Paths, Vec<PeerId>) {
         let (kernel, relayed) = (self.io.kernel.health(), self.io.tunnel.relayed());
-        let mut paths = paths::report::paths(&self.mesh, &self.vxlan, &kernel, tunnel, relayed, self.host.mtu());
+        let mut paths = paths::report::paths(&self.mesh, &self.paths.vxlan, &kernel, tunnel, relayed, self.host.mtu());
         let tcp = self.fallback.resolve_paths(&mut paths.paths);
-        self.native.describe(&self.vxlan, &mut paths.paths);
+        self.paths.native.describe(&self.paths.vxlan, &mut paths.paths);
         (paths, tcp)
     }
 
     /// Forces encryption for a peer, or returns to what both sides allow.
-    pub fn seal(&mut self, now: Instant, peer: &str, sealed: bool) -> Result<(), NameError> {
+    pub(super) fn force_encryption(&mut self, now: Instant, peer: &str, sealed: bool) -> Result<(), NameError> {
         let peer = names::find_peer(&self.mesh, peer)?;
         if sealed {
             self.io.tunnel.open(peer);
         }
-        self.vxlan.force_encryption(now, &self.mesh, peer, sealed);
+        self.paths.vxlan.force_encryption(now, &self.mesh, peer, sealed);
         self.apply_vxlan_outputs();
         Ok(())
     }
 
     /// Hands the datapath to a successor and ends the event loop. After an error, this process continues.
-    pub fn give_way(&mut self, channel: &HandoverChannel) -> Result<(), HandoverError> {
+    pub(super) fn hand_over(&mut self, channel: &HandoverChannel) -> Result<(), HandoverError> {
         let state = HandoverState {
             incarnation: self.mesh.gossip().incarnation(),
             udp_segmentation: self.io.tunnel.tun().udp_segmentation(),
@@ -203,7 +191,7 @@ impl Node {
 
     /// All pods and nodes with an address.
     pub fn known_holders(&self) -> KnownHolders {
-        KnownHolders::collect(&self.mesh, &self.io.allocator.view().leases, &self.owners)
+        KnownHolders::collect(&self.mesh, &self.io.allocator.view().leases, &self.addresses.owners)
     }
 
     /// Names the holder of `address`, or else of another address in `block`.
@@ -213,19 +201,19 @@ impl Node {
 
     /// Records `meshctl drain`.
     pub fn drain(&mut self) {
-        self.own.drain(&self.mesh);
+        self.addresses.own.drain(&self.mesh);
     }
 
     /// Records `meshctl drain --cancel`, and leases the overlay address again.
     pub(crate) fn cancel_drain(&mut self) {
-        if self.own.cancel_drain() {
+        if self.addresses.own.cancel_drain() {
             tracing::info!("the drain was cancelled; leasing addresses again");
             tokio::spawn(super::lease_own_address(self.io.allocator.clone()));
         }
     }
 
     /// Records `meshctl ipam trust`.
-    pub fn trusted(&self) {
+    pub(super) fn disk_trusted(&self) {
         self.mesh.own_event(EventKind::DiskTrusted, "`meshctl ipam trust`: leasing without confirmation from peers");
     }
 
@@ -278,7 +266,7 @@ impl Node {
     }
 
     /// Detaches the links of a sandbox, or of one of its interfaces, and returns their names.
-    pub fn retire(&mut self, sandbox: &str, interface: Option<&str>) -> Vec<String> {
+    pub(super) fn detach_sandbox(&mut self, sandbox: &str, interface: Option<&str>) -> Vec<String> {
         let view = self.io.allocator.view();
         let leases = view.leases.of_sandbox(sandbox).filter(|lease| !lease.is_node());
         let leases = leases.filter(|lease| interface.is_none_or(|interface| lease.name.interface == interface));
@@ -288,7 +276,7 @@ impl Node {
     }
 
     /// Detaches the link of a lease that is about to be reclaimed for `reason`, unless the lease has changed.
-    pub fn retire_unchanged(&mut self, lease: &Lease, reason: String) {
+    pub(super) fn begin_reclaim(&mut self, lease: &Lease, reason: String) {
         if self.io.allocator.view().leases.get(&lease.name) == Some(lease) {
             self.lease_events.set_release_reason(&lease.name, reason);
             self.detach(&host_interface(&lease.name));
@@ -301,7 +289,7 @@ impl Node {
     }
 
     /// Ends an attempt to reclaim a lease.
-    pub fn retired(&mut self, name: &PodKey) {
+    pub(super) fn end_reclaim(&mut self, name: &PodKey) {
         // The allocator's event may still be queued.
         self.lease_events.lease_changed(name.clone());
         self.record_lease_events();
@@ -315,7 +303,7 @@ impl Node {
             self.update_exports(Instant::now());
         }
         let desired = self.desired_now(Instant::now());
-        (self.own.addresses().to_vec(), self.io.kernel.install(desired, None))
+        (self.addresses.own.addresses().to_vec(), self.io.kernel.install(desired, None))
     }
 
     /// Whether the host refuses connections from the overlay.
@@ -328,22 +316,30 @@ impl Node {
 /// DNS, services, multicast and policy.
 impl Node {
     /// The DNS server's metrics.
-    #[must_use]
-    pub fn names_counted(&self) -> Option<MetricsSnapshot> {
+    pub(super) fn dns_metrics(&self) -> Option<MetricsSnapshot> {
         self.io.dns.as_ref().map(|dns| dns.counted())
     }
 
     /// Adds a static DNS record and returns all local records of the name. An error changes nothing.
-    pub fn give_name(&mut self, name: &str, data: NameData, ttl_s: u32) -> Result<Vec<NameRecord>, StaticRecordError> {
+    pub(super) fn add_dns_record(
+        &mut self,
+        name: &str,
+        data: NameData,
+        ttl_s: u32,
+    ) -> Result<Vec<NameRecord>, StaticRecordError> {
         let view = self.io.allocator.view();
-        let owner = dns::static_records::owner_of(&self.mesh, &view.leases, self.own.addresses(), &data)?;
+        let owner = dns::static_records::owner_of(&self.mesh, &view.leases, self.addresses.own.addresses(), &data)?;
         let record = NameRecord { data, ttl_s, owner };
         let records = self.static_records.add(Instant::now(), &mut self.mesh.writer(), name, record);
         records.inspect(|_| self.zone.node_changed(self.mesh.me()))
     }
 
     /// Removes static DNS records. Returns the remaining ones, or `None` if none matched.
-    pub fn take_name(&mut self, name: &str, matches: impl Fn(&NameData) -> bool) -> Option<Vec<NameRecord>> {
+    pub(super) fn remove_dns_records(
+        &mut self,
+        name: &str,
+        matches: impl Fn(&NameData) -> bool,
+    ) -> Option<Vec<NameRecord>> {
         let records = self.static_records.remove(Instant::now(), &mut self.mesh.writer(), name, matches);
         records.inspect(|_| self.zone.node_changed(self.mesh.me()))
     }
@@ -354,7 +350,7 @@ impl Node {
     }
 
     /// Replaces the exports of a source. An endpoint without addresses is the host itself. An error changes nothing.
-    pub fn offer(&mut self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError> {
+    pub(super) fn set_exports(&mut self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError> {
         let now = Instant::now();
         let result = self.exports.replace(now, &mut self.mesh.writer(), &self.io.allocator.view(), source, &exports);
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());
@@ -362,19 +358,18 @@ impl Node {
     }
 
     /// The exports of a source.
-    #[must_use]
-    pub fn offered_by(&self, source: &str) -> Vec<ExportedService> {
+    pub(super) fn exports_of(&self, source: &str) -> Vec<ExportedService> {
         self.exports.of(source)
     }
 
     /// Replaces or removes one of the operator's exports. Returns all of them, or `None` if there was none to remove.
-    pub fn offer_by_hand(
+    pub(super) fn set_host_export(
         &mut self,
         key: ServiceKey,
         record: Option<ServiceRecord>,
     ) -> Result<Option<Vec<ExportedService>>, ExportError> {
         let Some(exports) = self.exports.with_host_export(key, record) else { return Ok(None) };
-        self.offer(HOST, exports).map(|()| Some(self.exports.of(HOST)))
+        self.set_exports(HOST, exports).map(|()| Some(self.exports.of(HOST)))
     }
 
     /// `GET /v1/multicast`
@@ -384,17 +379,17 @@ impl Node {
     }
 
     /// The host ends of pod links, by interface index.
-    pub fn group_links(&self) -> BTreeMap<u32, String> {
+    pub(super) fn multicast_links(&self) -> BTreeMap<u32, String> {
         self.subscriptions.pod_links()
     }
 
-    /// Notified when [`Self::group_links`] changes.
-    pub fn other_group_links(&self) -> Arc<Notify> {
+    /// Notified when [`Self::multicast_links`] changes.
+    pub(super) fn watch_multicast_links(&self) -> Arc<Notify> {
         Arc::clone(&self.io.multicast_links_changed)
     }
 
     /// Sets the policy verdicts for multicast; `None` if there is no policy controller.
-    pub fn set_group_verdicts(&mut self, verdicts: Option<Arc<Verdicts>>) {
+    pub(super) fn set_multicast_verdicts(&mut self, verdicts: Option<Arc<Verdicts>>) {
         self.subscriptions.set_verdicts(verdicts);
     }
 
@@ -418,7 +413,15 @@ impl Node {
     pub fn node_pods(&self, node: PeerId) -> NodePods {
         let view = self.io.allocator.view();
         let floating = |pod: &PodKey| self.floating.of_pod(node, pod);
-        mesh_pods::of_node(&self.mesh, &self.labels, &self.owners, &view.leases, self.own.addresses(), floating, node)
+        mesh_pods::of_node(
+            &self.mesh,
+            &self.labels,
+            &self.addresses.owners,
+            &view.leases,
+            self.addresses.own.addresses(),
+            floating,
+            node,
+        )
     }
 
     /// The pods of every node, this one first.
@@ -435,8 +438,7 @@ impl Node {
     }
 
     /// Whether the node has had time since its start to learn the other nodes' pods.
-    #[must_use]
-    pub fn has_heard_of_others(&self) -> bool {
+    pub(super) fn has_synced_pods(&self) -> bool {
         !self.peering.has_targets() || mesh_pods::is_complete(&self.mesh, self.process.started.elapsed())
     }
 }

@@ -19,7 +19,7 @@ use crate::membership;
 use crate::observe::events::Watcher;
 use crate::observe::health::sort_causes_first;
 use crate::observe::work::Work;
-use crate::{dns, floating, ipam};
+use crate::{dns, floating};
 
 /// Status and events.
 impl Node {
@@ -36,7 +36,7 @@ impl Node {
         report.tcp_fallback = Some(self.fallback.report(&self.mesh));
         report.service_proxy.clone_from(&self.health.service_proxy);
         report.bgp = self.health.bgp.summary();
-        report.native_routing = self.native.summary();
+        report.native_routing = self.paths.native.summary();
         report.vpc_routes = VpcRoutes::read(&self.mesh.config().socket);
         report.overflows = self.overflows();
         report.warnings = self.warnings(&report.overflows);
@@ -77,12 +77,12 @@ impl Node {
             connections: count(self.connections().connections.iter().map(|connection| connection.state)),
             dns: self.io.dns.as_deref().map(dns::status).unwrap_or_default(),
             ipam,
-            overlay: self.own.addresses().to_vec(),
+            overlay: self.addresses.own.addresses().to_vec(),
             exposed: self.host.is_exposed(),
             mtu: self.host.mtu(),
             drops: self.drops(),
             clear_blocked_packets: kernel.clear_blocked,
-            wire: self.self_test.report(),
+            wire: self.paths.self_test.report(),
         });
         let dead = peers.into_iter().filter(|peer| peer.state == PeerState::Dead);
         report.dead_peers = dead.map(|peer| model::PeerName { id: peer.id, nickname: peer.nickname }).collect();
@@ -96,7 +96,7 @@ impl Node {
     pub fn is_ready(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> bool {
         let can_lease = matches!(ipam.state, IpamState::Ready | IpamState::Conflict);
         let is_outage = self.health.reports().any(|report| report.is_outage);
-        kernel.usable && can_lease && !self.own.addresses().is_empty() && !is_outage
+        kernel.usable && can_lease && !self.addresses.own.addresses().is_empty() && !is_outage
     }
 
     /// A Kubernetes watch has not worked since its process started. This fails only the readiness probe: pods can still start.
@@ -124,7 +124,7 @@ impl Node {
 
     /// Objects beyond their namespace's share of a quota. They are not faults, or any tenant could make the node unhealthy.
     fn overflows(&self) -> Vec<Overflow> {
-        let of_pods = [self.publisher.overflows(), self.labels.overflows(), self.subscriptions.overflows()];
+        let of_pods = [self.addresses.publisher.overflows(), self.labels.overflows(), self.subscriptions.overflows()];
         let of_tasks = self.health.reports().flat_map(|report| report.overflows.clone()).collect();
         let of_services = [self.exports.overflows(), self.registry.overflows(), of_tasks];
         let of_dns = self.io.dns.as_deref().map(meshwork_dns::Dns::overflows).unwrap_or_default();
@@ -133,13 +133,12 @@ impl Node {
 
     /// Why the node is unhealthy.
     pub(super) fn faults(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> Vec<Fault> {
-        let mut faults = Vec::from_iter(self.peering.fault());
+        let (mut faults, view) = (Vec::from_iter(self.peering.fault()), self.io.allocator.view());
         faults.extend(self.fallback.faults(faults.is_empty()));
         faults.extend(self.peering.capacity_fault(Instant::now()));
-        faults.extend(self.own.faults(ipam));
-        faults.extend(self.health.reports().flat_map(|report| report.faults.clone()).chain(self.self_test.fault()));
-        faults.extend(ipam::report::faults(&self.mesh, &self.io.allocator.view()));
-        faults.extend(datapath::fault(kernel, !self.own.addresses().is_empty()));
+        faults.extend(self.addresses.faults(&self.mesh, &view, ipam));
+        faults.extend(self.health.reports().flat_map(|report| report.faults.clone()));
+        faults.extend(datapath::fault(kernel, !self.addresses.own.addresses().is_empty()));
         faults.extend(self.host.overlaps());
         faults.extend(self.io.dns.iter().flat_map(|dns| dns.faults()));
         faults.extend(sidecar_faults(self.sidecar()));
@@ -152,28 +151,28 @@ impl Node {
                 .with_remedy("`meshd --help` lists the settings")
         }));
         faults.extend(self.host.faults().chain(self.rollback.fault()));
-        faults.extend(self.publisher.fault().into_iter().chain(self.labels.fault()));
-        faults.extend(self.path_monitor.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
-        faults.extend(self.node_addresses.fault(&self.mesh).into_iter().chain(self.native.fault()));
+        faults.extend(self.labels.fault());
+        faults.extend(self.paths.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
+        faults.extend(self.node_addresses.fault(&self.mesh));
         faults.extend(self.pools.faults());
         faults.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));
-        let view = self.io.allocator.view();
-        faults.extend(ipam::small_blocks::fault(&self.mesh, &view));
-        faults
-            .extend(self.floating.faults(floating::Context::new(&self.mesh, &self.owners, &view), &self.io.allocator));
+        faults.extend(
+            self.floating.faults(floating::Context::new(&self.mesh, &self.addresses.owners, &view), &self.io.allocator),
+        );
         sort_causes_first(&mut faults);
         faults
     }
 
     pub(super) fn probe_targets(&self) -> ProbeTargets {
-        let (config, usable, own) = (self.mesh.config(), self.io.kernel.health().usable, self.own.addresses());
+        let (config, usable, own) =
+            (self.mesh.config(), self.io.kernel.health().usable, self.addresses.own.addresses());
         let in_use = |probe: &ProbeAddresses| usable && own.iter().any(|own| own.is_ipv4() == probe.pod.is_ipv4());
         let isolation = self.peering.fault().or_else(|| membership::faults::isolation(Instant::now(), &self.mesh));
         ProbeTargets {
             addresses: ProbeAddresses::of(config.range4, config.range6).into_iter().filter(in_use).collect(),
             dns: self.io.dns.iter().flat_map(|dns| dns.listening()).collect(),
             isolated_port: isolation.map(|_| self.host.listen().port()),
-            native: self.native.flows(),
+            native: self.paths.native.flows(),
         }
     }
 

@@ -22,6 +22,56 @@ pub(crate) mod tunnel_peers;
 pub mod vxlan;
 pub(crate) mod vxlan_peers;
 
+use std::time::Instant;
+
+use meshwork_api::fault::Fault;
+use meshwork_sys::netlink::Netlink;
+use meshwork_tunnel::PathStatus;
+
+use self::endpoints::Endpoints;
+use self::monitor::PathMonitor;
+use self::native::NativeRouting;
+use self::self_test::SelfTest;
+use self::tunnel_peers::TunnelPeers;
+use self::vxlan_peers::VxlanPeers;
+use crate::datapath::kernel::vxlan::inherited;
+use crate::membership::Mesh;
+use crate::peering::links::Links;
+
+/// The components that choose, validate and watch the path to each peer.
+pub(crate) struct Paths {
+    pub(crate) endpoints: Endpoints,
+    pub(crate) tunnel_peers: TunnelPeers,
+    pub(crate) vxlan: VxlanPeers,
+    pub(crate) native: NativeRouting,
+    pub(crate) monitor: PathMonitor,
+    pub(crate) self_test: SelfTest,
+}
+
+impl Paths {
+    pub(crate) fn start(now: Instant, mesh: &Mesh, native_routing: bool, netlink: &mut Netlink) -> Self {
+        let vxlan_paths = inherited(netlink)
+            .inspect_err(|error| tracing::warn!(%error, "failed to read the VXLAN paths; validating them again"));
+        Self {
+            endpoints: Endpoints::new(now, mesh.config()),
+            tunnel_peers: TunnelPeers::default(),
+            vxlan: VxlanPeers::new(now, mesh, vxlan_paths.unwrap_or_default()),
+            native: NativeRouting::start(now, mesh, native_routing, netlink),
+            monitor: PathMonitor::default(),
+            self_test: SelfTest::new(now),
+        }
+    }
+
+    pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let timers = [self.tunnel_peers.poll_timeout(), self.vxlan.poll_timeout(now), self.native.poll_timeout()];
+        timers.into_iter().flatten().min()
+    }
+
+    pub(crate) fn faults(&self, mesh: &Mesh, links: &Links, tunnel: Vec<PathStatus>) -> impl Iterator<Item = Fault> {
+        self.monitor.faults(mesh, links, tunnel).into_iter().chain(self.native.fault()).chain(self.self_test.fault())
+    }
+}
+
 /// The unencrypted paths that the settings of this node and a peer permit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Permitted {
