@@ -17,7 +17,7 @@
 //!
 //! `service_proxy` replaces kube-proxy, on its own threads. `cluster_watch` watches Kubernetes for it, DNS and BGP.
 //!
-//! [`api`], [`tasks`], `bgp`, `credentials`, `flows`, `health`, `trace` and [`takeover`] are clients of the event loop. Dependencies between modules
+//! [`api`], [`tasks`], `bgp`, `credentials`, `diagnostics` and [`takeover`] are clients of the event loop. Dependencies between modules
 //! point one way, which `tests/architecture.rs` checks.
 
 mod access;
@@ -27,21 +27,16 @@ mod bypass;
 mod cluster_watch;
 mod compat;
 pub mod config;
-#[doc(hidden)]
-pub mod connectivity;
 mod credentials;
 pub mod daemon;
 pub mod datapath;
+mod diagnostics;
 mod dns;
 mod fallback;
 mod floating;
-mod flows;
 mod handover;
-mod health;
 pub mod ipam;
-mod listener;
 pub mod log;
-mod loss;
 mod membership;
 mod multicast;
 pub mod node;
@@ -50,30 +45,29 @@ pub mod paths;
 pub mod peering;
 pub mod policy;
 mod pools;
-mod random;
 mod rpc;
-mod runtime_files;
-mod saved_file;
 mod service_proxy;
 pub mod services;
 mod store;
 mod subnets;
+mod support;
 pub mod takeover;
 pub mod tasks;
 #[cfg(test)]
 mod testing;
-mod throttle;
-mod timers;
-mod trace;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
 pub use credentials::redeem_token;
 #[doc(hidden)]
+pub use diagnostics::connectivity;
+#[doc(hidden)]
+pub use diagnostics::firewall::explain_firewall_listing;
+#[doc(hidden)]
+pub use diagnostics::trace::replay_trace_events;
+#[doc(hidden)]
 pub use fallback::fuzzing::parse_tcp_fallback_input;
 #[doc(hidden)]
 pub use floating::fuzzing::{floating_seeds, read_floating_input};
-#[doc(hidden)]
-pub use health::firewall::explain_firewall_listing;
 #[doc(hidden)]
 pub use paths::native::fuzzing::{native_routing_seeds, read_native_routing_input};
 #[doc(hidden)]
@@ -84,5 +78,3 @@ pub use rpc::message::reencode as reencode_rpc_message;
 pub use service_proxy::fuzzing::plan_service_objects;
 #[doc(hidden)]
 pub use subnets::fuzzing::plan_subnet_advertisement;
-#[doc(hidden)]
-pub use trace::replay_trace_events;

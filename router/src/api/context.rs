@@ -9,9 +9,9 @@ use super::Services;
 use super::connectivity::ConnectivityTests;
 use super::errors::ApiError;
 use crate::credentials::Credentials;
-use crate::flows::Collector;
+use crate::diagnostics::flows::Collector;
+use crate::diagnostics::trace;
 use crate::service_proxy::ServiceProxy;
-use crate::trace;
 
 /// [`Services`], whose fields are fixed, and the state that was added since its release.
 #[derive(Clone)]

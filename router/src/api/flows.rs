@@ -9,7 +9,7 @@ use meshwork_api::flows::{FlowPage, FlowQuery, MapQuery, NodeMap};
 
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
-use crate::flows::FlowError;
+use crate::diagnostics::flows::FlowError;
 use crate::rpc::{MAX_BODY, Method};
 
 /// Size limit of the flows or edges in a response to a local client.

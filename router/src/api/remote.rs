@@ -25,7 +25,7 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
         connectivity::Step::NAME => {
             call.serve::<connectivity::Step, _>(|caller, request| connectivity::perform(context, caller, request)).await
         }
-        name if name.starts_with(crate::trace::METHOD_PREFIX) => context.trace.serve(call).await,
+        name if name.starts_with(crate::diagnostics::trace::METHOD_PREFIX) => context.trace.serve(call).await,
         flows::ReadFlows::NAME => call.serve::<flows::ReadFlows, _>(|_, query| flows::serve_page(context, query)).await,
         flows::ReadMap::NAME => call.serve::<flows::ReadMap, _>(|_, _| flows::serve_map(context)).await,
         RedeemToken::NAME => tokens::serve_redeem(context, call).await,

@@ -25,8 +25,8 @@ use super::{
     takeover, tokens,
 };
 use crate::config::Target;
-use crate::listener::{ListenerState, Pausable, closed};
 use crate::store::Update;
+use crate::support::listener::{ListenerState, Pausable, closed};
 
 /// Largest request body: a pod with all the labels that Kubernetes allows.
 const BODY_LIMIT: usize = 256 * 1024;

@@ -21,8 +21,8 @@ use tokio::sync::watch;
 
 use super::context::Context;
 use super::errors::ApiError;
-use crate::listener::{ListenerState, Pausable, closed};
-use crate::runtime_files;
+use crate::support::listener::{ListenerState, Pausable, closed};
+use crate::support::runtime_files;
 
 /// A bound restricted socket.
 pub(crate) struct SidecarSocket {

@@ -6,7 +6,7 @@ use meshwork_api::trace::{TraceReport, TraceRequest};
 
 use super::Context;
 use super::errors::{ApiError, Body, Reply};
-use crate::trace::{self, TraceError};
+use crate::diagnostics::trace::{self, TraceError};
 
 pub(super) async fn run(State(context): State<Context>, Body(request): Body<TraceRequest>) -> Reply<TraceReport> {
     let Context { services, service_proxy, .. } = context;

@@ -74,7 +74,7 @@ impl Task {
             }
             let error = outcome.err().map(|error| self.describe(&error));
             self.record_end(error);
-            sleep(backoff.mul_f64(1.0 - (crate::random::number() % 250) as f64 / 1000.0)).await;
+            sleep(backoff.mul_f64(1.0 - (crate::support::random::number() % 250) as f64 / 1000.0)).await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
     }

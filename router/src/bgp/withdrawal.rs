@@ -17,7 +17,7 @@ use super::connection::{Connection, ConnectionError, Timers};
 use super::interfaces::Interfaces;
 use super::services::CACHE_DIRECTORY;
 use crate::config::{BgpPeer, Config};
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 const MAX_FILE_BYTES: usize = 4 << 20;
 

@@ -143,7 +143,7 @@ impl Dialers {
             TcpSettings::of_client(|name| environment_file::variable(&service, |name| env::var(name).ok(), name));
         let config = config.map_err(|error| error.to_string())?;
         let mut seed = [0; 32];
-        crate::random::fill(&mut seed);
+        crate::support::random::fill(&mut seed);
         let identity = Identity::from_seed(seed);
         let udp =
             ExchangeDialer::standalone(&identity).map_err(|error| format!("cannot open a UDP socket: {error}"))?;

@@ -359,7 +359,7 @@ impl Sources {
             let others = candidates().filter_map(|peer| Some((peer, view.endpoints.get(&peer)?)));
             let others: Vec<_> =
                 others.flat_map(|(peer, endpoints)| endpoints.iter().map(move |at| (peer, *at))).collect();
-            others.get(crate::random::number() as usize % others.len().max(1)).copied().filter(|_| is_overdue)
+            others.get(crate::support::random::number() as usize % others.len().max(1)).copied().filter(|_| is_overdue)
         })?;
         self.asked.insert(peer, now);
         Some((peer, address))
@@ -368,7 +368,7 @@ impl Sources {
 
 fn random_secret() -> [u8; 32] {
     let mut random = [0; 32];
-    crate::random::fill(&mut random);
+    crate::support::random::fill(&mut random);
     random
 }
 

@@ -117,7 +117,7 @@ impl Tokens {
         validate(&request).map_err(TokenFailure::Invalid)?;
         let TokenRequest { ttl_s, uses, cluster, addresses } = request;
         self.node.join_settings(cluster.clone()).await?.map_err(TokenFailure::Invalid)?;
-        let (secret, id) = (primary(secrets), TokenId(crate::random::number().to_be_bytes()));
+        let (secret, id) = (primary(secrets), TokenId(crate::support::random::number().to_be_bytes()));
         let token = Token::new(&secret, self.me, id, addresses)?;
         let cluster_key_id =
             secrets.iter().find(|shared| cluster.is_some() && shared.cluster == cluster).and_then(key_id);

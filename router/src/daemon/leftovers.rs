@@ -11,8 +11,8 @@ use meshwork_api::vpc::{REPORT_INTERVAL, VpcRoutes};
 use meshwork_kubernetes::{DiskCache, Health};
 use meshwork_sys::sysctl;
 
-use crate::flows::accounting;
-use crate::runtime_files;
+use crate::diagnostics::flows::accounting;
+use crate::support::runtime_files;
 
 /// Suffixes of the files that the daemon keeps beside its control socket.
 const RUNTIME_FILES: [&str; 11] = [

@@ -53,8 +53,8 @@ use crate::datapath::kernel::perimeter::Perimeter;
 use crate::datapath::kernel::probe::ProbeAddresses;
 use crate::datapath::kernel::underlay::{self, Underlay};
 use crate::datapath::kernel::{TUN_NAME, held_by_pods, purge};
+use crate::diagnostics::health;
 use crate::dns::host_resolver;
-use crate::health;
 use crate::ipam::allocator::{AddressEvent, Allocator, LivenessMarker};
 use crate::log::LogFilter;
 use crate::node::{self, Ended, FatalError, NodeHandle, Parts};
@@ -354,7 +354,7 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let (left_api, left_metrics) = left.unzip();
     let metrics = metrics(config, left_metrics).await?;
     let state = disk_reserve::retry_if_full(&config.state_dir, || {
-        NodeState::open(&config.state_dir, &mut crate::random::fill)
+        NodeState::open(&config.state_dir, &mut crate::support::random::fill)
     })?;
     mark_if_new(&state, &config.state_dir)?;
     let keychain = load_keychain(config, state.identity().peer_id(), &secrets::create_or_read(config)?)?;

@@ -13,8 +13,8 @@ use super::{StartError, metrics, port, require_capabilities, secrets};
 use crate::config::Config;
 use crate::datapath::kernel::guard;
 use crate::datapath::kernel::underlay::Underlay;
+use crate::diagnostics::health::disk;
 use crate::dns::host_resolver;
-use crate::health::disk;
 
 /// A temporary device, because the daemon may be starting with the real one.
 const TRIED_DEVICE: &str = "meshtry0";

@@ -25,7 +25,7 @@ pub(super) fn expect(config: &Config) -> Result<(), StartError> {
 pub(super) fn create_or_read(config: &Config) -> Result<Secrets, StartError> {
     if let Some(default) = missing(config) {
         let mut random = [0; 32];
-        crate::random::fill(&mut random);
+        crate::support::random::fill(&mut random);
         create_secret(&default, random)?;
         tracing::info!(path = %default.display(), "generated a new mesh secret; copy it to the nodes that should join");
     }

@@ -13,7 +13,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::{NameRecord, Names, Pods};
 
 use crate::membership::{INITIAL_SYNC_TIMEOUT, Mesh};
-use crate::throttle::Throttle;
+use crate::support::throttle::Throttle;
 
 /// Time between updates of the distances to peers.
 const REACH_INTERVAL: Duration = Duration::from_secs(10);

@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::connect::is_remote;
 use crate::config::{MAX_TCP_ENDPOINTS, Target, TcpConfig};
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 const FILE_NAME: &str = "tcp-listeners";
 const MAX_SAVED: usize = 32;

@@ -53,7 +53,7 @@ use crate::paths::report::direct_endpoint;
 use crate::peering::control::dialer::TargetKey;
 use crate::peering::control::{ControlQueue, ExchangeEvent};
 use crate::peering::manager::Peering;
-use crate::random::jitter;
+use crate::support::random::jitter;
 
 /// The mesh is examined when the event loop is awake anyway, at most this often.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);

@@ -18,7 +18,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::local::Local;
 use super::table::Table;
 use crate::config::Config;
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 const FILE_NAME: &str = "floating";
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::throttle::Throttle;
+use crate::support::throttle::Throttle;
 
 /// Up to this many nodes, every change takes effect at once.
 const MAX_UNBATCHED_NODES: usize = 32;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::membership::MAX_ENDPOINTS;
-use crate::saved_file::SavedFile;
+use crate::support::saved_file::SavedFile;
 
 /// Peers that must see the same reflexive address, unless it is stable. Behind an endpoint-dependent NAT, no two do.
 const QUORUM: usize = 2;

@@ -97,7 +97,7 @@ impl SelfTest {
         self.started += 1;
         Some(move || {
             let mut marks = [[0; 32]; 2];
-            crate::random::fill(marks.as_flattened_mut());
+            crate::support::random::fill(marks.as_flattened_mut());
             let seen = capture(test, marks).map_err(|error| error.to_string());
             Outcome { at: Instant::now(), peer, seen, is_vxlan }
         })

@@ -168,7 +168,7 @@ impl VxlanPeers {
         links: &Links,
         tunnel: impl Fn(PeerId) -> Option<PathStatus>,
     ) {
-        self.paths.handle_timeout(now, crate::random::number, |peer| PeerLiveness {
+        self.paths.handle_timeout(now, crate::support::random::number, |peer| PeerLiveness {
             heard: tunnel(peer).and_then(|path| path.heard).max(links.last_received(peer)),
             alive: mesh.is_alive(peer),
             // A detour needs a third node.

@@ -25,8 +25,8 @@ use super::report;
 use crate::config::Target;
 use crate::membership::{LinkDriver, Mesh, Trust};
 use crate::observe::log::truncated;
-use crate::random::jitter;
-use crate::runtime_files;
+use crate::support::random::jitter;
+use crate::support::runtime_files;
 
 /// How long a peer that was admitted with a cluster secret may take to name its cluster.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -19,7 +19,7 @@ use super::worked::WorkedAddresses;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
 use crate::observe::log::truncated;
-use crate::random::{self, jitter};
+use crate::support::random::{self, jitter};
 
 /// How long after an overload reviews resume, as a multiple of gossip's backoff.
 const REVIEW_BACKOFF_FACTOR: u32 = 3;

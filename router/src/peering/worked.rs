@@ -11,7 +11,7 @@ use meshwork_wire::PeerId;
 
 use crate::config::DEFAULT_PORT;
 use crate::membership::Mesh;
-use crate::saved_file::SavedFile;
+use crate::support::saved_file::SavedFile;
 
 const FILE_NAME: &str = "peer-addresses";
 

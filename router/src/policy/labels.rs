@@ -21,7 +21,7 @@ use meshwork_wire::record::PodKey;
 use crate::ipam::publisher::{entry_size, room_of_store};
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
-use crate::throttle::Throttle;
+use crate::support::throttle::Throttle;
 
 /// Labels are published up to this size of the node's entries. Pods get more, because an unpublished pod is unknown.
 const LABEL_QUOTA: usize = MAX_ORIGIN / 8 * 5;

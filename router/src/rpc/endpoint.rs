@@ -61,7 +61,7 @@ impl Rpc {
         identity: Arc<Identity>,
         callers_of: fn(&str) -> Option<Callers>,
     ) -> Self {
-        let (nonce, (calls, unaccepted)) = (crate::random::number(), mpsc::channel(MAX_RUNNING));
+        let (nonce, (calls, unaccepted)) = (crate::support::random::number(), mpsc::channel(MAX_RUNNING));
         if let Err(error) = mesh.put::<RpcNonces>(now, &(), &nonce) {
             tracing::error!(%error, "failed to announce that this node accepts requests");
         }
@@ -110,7 +110,7 @@ impl Rpc {
         let sequence = (mesh.gossip().incarnation(), self.sent);
         let mut exchange =
             Exchange::new(Role::Caller, &self.identity, &record.noise_key, nonce).ok_or_else(unreachable)?;
-        let (id, noise) = (crate::random::number(), exchange.encrypt(&request).ok_or_else(unreachable)?);
+        let (id, noise) = (crate::support::random::number(), exchange.encrypt(&request).ok_or_else(unreachable)?);
         self.pending.insert((peer, id), (exchange, reply));
         send(now, mesh, peer, &Message::Request { id, sequence, noise });
         Ok(call)

@@ -67,7 +67,7 @@ pub(super) struct Exchange(Box<HandshakeState>);
 impl Exchange {
     pub(super) fn new(role: Role, identity: &Identity, remote_key: &[u8; 32], responder_nonce: u64) -> Option<Self> {
         let mut seed = Zeroizing::new([0; 32]);
-        crate::random::fill(&mut *seed);
+        crate::support::random::fill(&mut *seed);
         let prologue = [&b"meshwork rpc v1"[..], &responder_nonce.to_be_bytes()].concat();
         let pattern = "Noise_KK_25519_ChaChaPoly_SHA256".parse().ok()?;
         let builder = Builder::with_resolver(pattern, meshwork_tunnel::noise_resolver(seed));

@@ -25,7 +25,7 @@ use super::catalog::HealthChecks;
 use super::{Readiness, Shared, lock};
 use crate::config::has_ipv6;
 use crate::fallback::accept::Handshakes;
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 /// The ports are open to any client, so connections are limited in number, duration and buffer size. At a limit the oldest
 /// connection is closed, so that idle clients cannot delay a check.

@@ -48,11 +48,11 @@ use crate::cluster_watch::Consumer;
 use crate::config::{Config, ServiceProxyConfig};
 use crate::datapath::kernel::PROXY_TABLE;
 use crate::datapath::kernel::balancer::Scope;
-use crate::listener::ListenerState;
 use crate::node::NodeHandle;
 use crate::observe::health::TaskReport;
-use crate::runtime_files;
 use crate::services::Frontend;
+use crate::support::listener::ListenerState;
+use crate::support::runtime_files;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 

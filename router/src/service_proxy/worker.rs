@@ -16,7 +16,7 @@ use super::ledger::Ledger;
 use super::{Shared, flows, has_script, lock};
 use crate::datapath::kernel::balancer::{Item, UDP};
 use crate::datapath::kernel::{PROXY_TABLE, is_ours};
-use crate::listener::ListenerState;
+use crate::support::listener::ListenerState;
 
 /// The pause after a failed reload, and the longest wait for an event.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

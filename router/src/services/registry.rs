@@ -22,7 +22,7 @@ use super::{Directory, Endpoint, Frontends, Provider, Service, sanitize};
 use crate::ipam::allocator::View;
 use crate::ipam::owners::prefixes_of;
 use crate::membership::{INITIAL_SYNC_TIMEOUT, Mesh};
-use crate::throttle::Throttle;
+use crate::support::throttle::Throttle;
 
 /// Time between reachability checks. A path in use is found dead after two seconds.
 const REACH_INTERVAL: Duration = Duration::from_secs(1);

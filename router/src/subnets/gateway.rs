@@ -12,7 +12,7 @@ use meshwork_wire::frame;
 use super::reach::{HostRoute, HostRouting, KnownRoutes, LinkState, Reach};
 use crate::datapath::kernel::{ROUTE_PROTOCOL, is_ours};
 use crate::datapath::prefixes::intersects;
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 /// Enough for the most routes that are remembered.
 const MAX_FILE_BYTES: usize = 1 << 20;

@@ -42,8 +42,8 @@ use crate::config::{Config, MAX_ROUTE_ENTRIES, SubnetSettings};
 use crate::datapath::kernel::subnet_traffic::{Exits, MeshPorts, SubnetTraffic};
 use crate::datapath::prefixes::subtract_all;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
-use crate::runtime_files;
 use crate::services::addresses::{RANGE4, RANGE6};
+use crate::support::runtime_files;
 
 /// How often the advertisers' sessions are checked. The tunnel itself needs 2.5 s to detect a failure.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

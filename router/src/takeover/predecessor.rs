@@ -15,8 +15,8 @@ use crate::config::Config;
 use crate::handover::channel::{Answer, HandoverChannel, HandoverError, Step};
 use crate::handover::preconditions::Preconditions;
 use crate::ipam::allocator::{Allocator, Lent};
-use crate::listener::ListenerState;
 use crate::node::NodeHandle;
+use crate::support::listener::ListenerState;
 
 /// For the successor's first message, which needs no preparation.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

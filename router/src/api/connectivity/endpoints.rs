@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use super::StepError;
 use crate::api::errors::Body;
 use crate::api::{Services, pods};
-use crate::connectivity::{Client, Link, Participant, SERVICE_PORT, ServerThread};
 use crate::datapath::kernel::probe::has_ipv6;
+use crate::diagnostics::connectivity::{Client, Link, Participant, SERVICE_PORT, ServerThread};
 use crate::policy::client::{ControllerClient, ControllerError};
 
 const INTERFACE: &str = "eth0";

@@ -24,7 +24,7 @@ pub(super) use self::registry::ConnectivityTests;
 use super::Services;
 use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
-use crate::connectivity::{Client, ClusterTarget, PairTarget, Participant};
+use crate::diagnostics::connectivity::{Client, ClusterTarget, PairTarget, Participant};
 use crate::node::NodeGone;
 use crate::rpc::{Caller, Method, RpcError, is_host_scoped, make_printable};
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::StepError;
 use super::endpoints::{self, Endpoints};
 use crate::api::Services;
-use crate::connectivity::Participant;
+use crate::diagnostics::connectivity::Participant;
 
 /// Each test holds two leases, two links, two threads and one service.
 pub(super) const MAX_TESTS: usize = 4;

@@ -11,7 +11,7 @@ use super::layout::{FromOutside, Guard, TO_OUTSIDE, Transit};
 use super::ruleset::Action::{Accept, Deny, Goto};
 use super::ruleset::{FAMILIES, Ruleset};
 use crate::config::{HostForwarding, HostSettings, OutsideAccess};
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 /// Names of the drop counters, which are also the drop reasons in `status` and in metrics.
 pub(super) const COUNTERS: [&str; 3] = [OUTSIDE_SOURCE, CONNTRACK_INVALID, UNRELATED_TRANSIT];

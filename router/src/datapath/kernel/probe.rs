@@ -1,4 +1,4 @@
-//! The addresses and the link of the datapath probe ([`crate::health`]).
+//! The addresses and the link of the datapath probe ([`crate::diagnostics::health`]).
 //!
 //! The link is a TAP device. The host routes and filters its frames like those of a pod's veth, but it needs no second
 //! namespace and disappears with the process. A leftover `mw…` link would make an earlier release report a fault.

@@ -23,7 +23,7 @@ use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
 use super::{guard, host_prefix, reconcile, service_flows};
 use crate::services::addresses::RANGE4;
-use crate::throttle::Throttle;
+use crate::support::throttle::Throttle;
 
 /// Minimum interval between periodic resyncs, whose three dumps usually take under a millisecond.
 const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(2);

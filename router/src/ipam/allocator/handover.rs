@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn requests_are_rejected_while_a_hung_successor_holds_the_directory() {
         let directory = tempfile::tempdir().expect("a directory");
-        let open = || NodeState::open(directory.path(), &mut crate::random::fill);
+        let open = || NodeState::open(directory.path(), &mut crate::support::random::fill);
         let state = open().expect("opened");
         let (lent, mut is_lent) = oneshot::channel();
         let (keep, kept) = sync_channel(1);

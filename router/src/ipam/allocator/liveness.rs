@@ -17,7 +17,7 @@ use meshwork_sys::boot;
 use meshwork_wire::frame;
 use serde::{Deserialize, Serialize};
 
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 /// A quarter of the absence after which recovery is required.
 pub(super) const RENEW_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use super::liveness::Clock;
 use super::*;
 
 fn start(directory: &Path) -> (Allocator, mpsc::UnboundedReceiver<AddressEvent>) {
-    let state = NodeState::open(directory, &mut crate::random::fill).expect("a state directory");
+    let state = NodeState::open(directory, &mut crate::support::random::fill).expect("a state directory");
     start_with(directory, state, false, Box::new(|| Duration::ZERO))
 }
 
@@ -69,7 +69,7 @@ async fn a_replaced_node_without_an_address_can_exit() {
 #[test]
 fn a_quarantined_lease_uses_only_locally_owned_addresses() {
     let directory = tempfile::tempdir().expect("a directory");
-    let state = NodeState::open(directory.path(), &mut crate::random::fill).expect("a state directory");
+    let state = NodeState::open(directory.path(), &mut crate::support::random::fill).expect("a state directory");
     let (allocator, _events) = start_with(directory.path(), state, false, Box::new(|| Duration::ZERO));
     let lease = |sandbox: &str, addresses: [&str; 2]| Lease {
         name: PodKey { sandbox: sandbox.to_owned(), interface: "eth0".to_owned() },
@@ -95,7 +95,7 @@ fn a_quarantined_lease_uses_only_locally_owned_addresses() {
 
 /// A directory whose node owns the whole range.
 fn owner(directory: &Path) -> NodeState {
-    let state = NodeState::open(directory, &mut crate::random::fill).expect("a state directory");
+    let state = NodeState::open(directory, &mut crate::support::random::fill).expect("a state directory");
     let version = meshwork_wire::Version { incarnation: Incarnation(1), counter: 1 };
     let part = RingBlock { ring: [1; 16], epoch: 0, version, owner: state.identity().peer_id(), gift: None };
     let held = HeldBlock { part, holding: BlockState::Owned };
@@ -129,7 +129,8 @@ async fn reservations_survive_a_restart() {
     let (allocator, events) = resume(owner(directory.path()));
     allocator.reserve((1..=9).map(|host| Ipv4Addr::new(10, 32, 0, host)).collect()).expect("queued");
     end(allocator, events).await;
-    let (allocator, _events) = resume(NodeState::open(directory.path(), &mut crate::random::fill).expect("the state"));
+    let (allocator, _events) =
+        resume(NodeState::open(directory.path(), &mut crate::support::random::fill).expect("the state"));
     let request = LeaseRequest { sandbox: "pod".into(), interface: "eth0".into(), ..LeaseRequest::default() };
     let lease = allocator.lease(request, Duration::from_secs(30)).await.expect("a lease");
     let unreserved = Ipv4Addr::new(10, 32, 0, 10);

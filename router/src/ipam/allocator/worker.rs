@@ -303,7 +303,7 @@ impl Worker {
 
     /// Commits the newer state that peers held for this node. Leasing then needs a new incarnation.
     fn catch_up(&mut self, incarnation: Incarnation, former: Input) {
-        let decision = self.ipam.decide(Instant::now(), &mut crate::random::fill, former);
+        let decision = self.ipam.decide(Instant::now(), &mut crate::support::random::fill, former);
         let rows = self.pools.rows_for(&decision.changes, self.ipam.leases_by_name());
         // The rows go first, because a row without its lease is ignored.
         let stored = if rows.is_empty() { Ok(()) } else { self.record(|state| state.commit_with_pools(&[], &rows)) };
@@ -337,7 +337,7 @@ impl Worker {
 
     fn decide(&mut self, input: Input) {
         self.cancel_abandoned();
-        let decision = self.ipam.decide(Instant::now(), &mut crate::random::fill, input);
+        let decision = self.ipam.decide(Instant::now(), &mut crate::support::random::fill, input);
         self.commit(decision);
     }
 
@@ -349,7 +349,7 @@ impl Worker {
         let gone: Vec<u64> = self.replies.iter().filter_map(gone).collect();
         for token in gone {
             self.replies.remove(&token);
-            let decision = self.ipam.decide(Instant::now(), &mut crate::random::fill, Input::Cancel { token });
+            let decision = self.ipam.decide(Instant::now(), &mut crate::support::random::fill, Input::Cancel { token });
             self.commit(decision);
         }
     }

@@ -46,7 +46,7 @@ use super::vxlan_peers::{GRACE_PERIOD, INHERITED_TIMEOUT, VxlanPeers, allows_une
 use crate::config::Config;
 use crate::datapath::kernel::native::{Admission, Feedback, NativePath, NativeTraffic, routing};
 use crate::membership::{MAX_ENDPOINTS, Mesh, OwnedStore, StoreWriter};
-use crate::runtime_files;
+use crate::support::runtime_files;
 
 /// Timers that expire this close together share one turn of the event loop.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(20);
@@ -275,7 +275,7 @@ impl NativeRouting {
             let is_blocked = vxlan.needs_tunnel(id).is_some() && !self.feedback.lock().remotes.contains_key(&id);
             outcome.has_changed |= std::mem::replace(&mut peer.is_blocked, is_blocked) != is_blocked;
             for (path, send_error) in peer.paths.iter_mut().zip(&mut peer.send_errors) {
-                let tick = path.handle_timeout(now, crate::random::number, may_leave);
+                let tick = path.handle_timeout(now, crate::support::random::number, may_leave);
                 self.failovers += tick.failures;
                 outcome.has_changed |= tick.failures > 0;
                 outcome.suspects.extend((tick.is_suspect && !has_vxlan()).then_some(id));

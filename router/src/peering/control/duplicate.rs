@@ -52,7 +52,7 @@ impl Run {
     #[must_use]
     pub fn begin(incarnation: Incarnation) -> Self {
         let mut number = [0; 8];
-        crate::random::fill(&mut number);
+        crate::support::random::fill(&mut number);
         Self { incarnation, number: u64::from_le_bytes(number), started: Instant::now() }
     }
 

@@ -25,7 +25,7 @@ use super::runtime::QuicRuntime;
 use super::socket::{ControlQueue, SharedSocket};
 use super::tls::{SERVER_NAME, TlsError, quic_configs};
 use super::transport;
-use crate::timers::Timers;
+use crate::support::timers::Timers;
 
 /// Pending handshakes at which clients must validate their address (QUIC Retry).
 const RETRY_ABOVE: usize = 16;

@@ -129,7 +129,7 @@ impl ExchangeDialer {
     /// A dialer with its own socket, for a host that is not a member yet.
     pub(crate) fn standalone(identity: &Identity) -> io::Result<Self> {
         let mut reset_key = [0; 32];
-        crate::random::fill(&mut reset_key);
+        crate::support::random::fill(&mut reset_key);
         let client = quic_configs(identity, &reset_key).map_err(io::Error::other)?.exchange;
         let endpoint = Endpoint::client(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)))
             .or_else(|_| Endpoint::client(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))))?;

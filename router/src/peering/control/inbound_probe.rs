@@ -23,7 +23,7 @@ impl InboundProbes {
     /// Returns a new token, and a receiver that completes when a probe with it arrives.
     pub(crate) fn expect(&self) -> (Token, oneshot::Receiver<()>) {
         let (mut token, (sender, receiver)) = (Token::default(), oneshot::channel());
-        crate::random::fill(&mut token);
+        crate::support::random::fill(&mut token);
         let mut expected = self.lock();
         expected.retain(|_, sender| !sender.is_closed());
         expected.insert(token, sender);

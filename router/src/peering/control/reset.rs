@@ -62,7 +62,7 @@ impl ConnectionIds {
 impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut nonce = [0; NONCE_LEN];
-        crate::random::fill(&mut nonce);
+        crate::support::random::fill(&mut nonce);
         self.complete(&nonce)
     }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 
-use crate::timers::{Timer, Timers};
+use crate::support::timers::{Timer, Timers};
 
 #[derive(Debug)]
 pub(super) struct QuicRuntime(pub(super) Timers);
