@@ -40,7 +40,7 @@ fn a_killed_daemon_is_back_with_its_pods() {
 
 /// It dials no peer. Its stateless resets end the old links long before they would time out.
 #[test]
-fn a_killed_daemon_without_configured_peers_recovers_as_fast() {
+fn a_killed_daemon_without_configured_peers_recovers() {
     let lab = Lab::build("restartfirst").unwrap().hosts(3).up().unwrap();
     lab.host(1).kill().unwrap();
     let started = Instant::now();

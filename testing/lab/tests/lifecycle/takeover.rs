@@ -358,7 +358,7 @@ fn wait_for_traffic(&[one, other]: &[&Pod; 2]) {
 
 /// The baseline for takeovers.
 #[test]
-fn a_killed_daemon_interrupts_encrypted_flows_for_less_than_a_second() {
+fn encrypted_flows_resume_after_a_daemon_is_killed() {
     let lab = Lab::build("takeoverkilled").unwrap().hosts(2).up().unwrap();
     let [one, other] = [1, 2].map(|number| lab.host(number).pod("pod").unwrap());
     for (name, pods) in [("out of", (&one, &other)), ("into", (&other, &one))] {

@@ -85,7 +85,7 @@ fn a_route_stays_with_its_advertiser_until_that_fails() {
 /// Above 32 nodes, sessions are normally opened only by traffic, and changes are batched.
 #[test]
 #[ignore = "takes minutes: make test-long"]
-fn failover_is_as_fast_in_a_mesh_of_36_nodes() {
+fn a_route_fails_over_in_a_mesh_of_36_nodes() {
     let lab = builder("subnetlarge", 36).without_daemons().unwrap();
     let server = connect_lan(&lab, &[2, 3]);
     // `Lab::start` would wait for a session between every pair. The advertisers come last, when the mesh is already large.

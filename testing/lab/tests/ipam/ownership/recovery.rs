@@ -16,7 +16,7 @@ const TARGET: Duration = Duration::from_secs(3);
 const SLEEP: Duration = Duration::from_secs(22);
 
 #[test]
-fn a_restarted_daemon_leases_at_once_and_a_rebooted_one_needs_witnesses_or_trust() {
+fn a_restarted_daemon_leases_alone_and_a_rebooted_one_needs_witnesses_or_trust() {
     let lab = small("oaway", 3).environment(2, "MESHD_IPAM_RECOVERY", "strict").up().unwrap();
     let node = lab.host(2);
     lease(node, "before", None).unwrap();
