@@ -85,7 +85,7 @@ fn chained_with_portmap_and_bandwidth_a_pods_port_is_reached_through_its_host() 
 
 #[test]
 #[ignore = "takes two minutes: make test-long"]
-fn thirty_attachments_a_second_leave_nothing() {
+fn attachment_churn_leaves_nothing() {
     let lab = Lab::build("ctchurn").unwrap().hosts(1).up().unwrap();
     let runtime = Runtime::new(lab.host(1), "runtime");
     runtime.network("mesh", "1.1.0", &[runtime.mesh()]);
