@@ -1,6 +1,6 @@
 //! State directories of other releases, and files that redb can repair.
 //!
-//! `released/0ae4a8c.tar.gz` was left by a killed `meshd` of that commit. Its identity was generated for this test.
+//! Each archive in `released` was left by a killed `meshd` of that commit. Its keys were generated for the tests.
 
 #![allow(clippy::unwrap_used, reason = "a test fails at the line that cannot continue")]
 
@@ -34,6 +34,16 @@ impl Directory {
         let directory = TempDir::new().unwrap();
         let archive = flate2::read::GzDecoder::new(&include_bytes!("released/0ae4a8c.tar.gz")[..]);
         tar::Archive::new(archive).unpack(&directory).unwrap();
+        Self(directory)
+    }
+
+    /// The database and identity in an archive of `scripts/record-state`. The lab opens the other files.
+    fn recorded(archive: &[u8]) -> Self {
+        let directory = TempDir::new().unwrap();
+        tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&directory).unwrap();
+        for name in ["identity", "meshwork.redb"] {
+            fs::rename(directory.path().join("state").join(name), directory.path().join(name)).unwrap();
+        }
         Self(directory)
     }
 
@@ -134,6 +144,18 @@ fn assert_released_values(state: &NodeState) {
     assert!(state.is_on(Switch::Exposed).unwrap());
 }
 
+fn insertions<K, V>(rows: BTreeMap<K, V>) -> Vec<(K, Option<V>)> {
+    rows.into_iter().map(|(key, value)| (key, Some(value))).collect()
+}
+
+/// The rows of the first release's tables, and of these later ones.
+fn tables(directory: &Directory, later: &[&str]) -> Vec<Rows> {
+    let database = directory.database();
+    let by_bytes = TABLES_BY_BYTES.iter().chain(later).map(|name| rows::<&[u8], &[u8]>(&database, name));
+    let by_name = TABLES_BY_NAME.map(|name| rows::<&str, &[u8]>(&database, name));
+    by_bytes.chain(by_name).chain([rows::<u64, &[u8]>(&database, "freed")]).collect()
+}
+
 /// Writes everything that was loaded into a new directory.
 fn rewritten(state: &NodeState) -> Directory {
     let directory = Directory(TempDir::new().unwrap());
@@ -144,7 +166,9 @@ fn rewritten(state: &NodeState) -> Directory {
     changes.extend(snapshot.deed.map(Box::new).map(Change::PutDeed));
     changes.extend(snapshot.wards.into_iter().map(|(peer, ward)| Change::PutWard { peer, ward: Box::new(ward) }));
     changes.extend(snapshot.removals.into_iter().map(|(peer, removal)| Change::PutRemoval(peer, removal)));
-    copy.commit(&changes).unwrap();
+    copy.commit_with_pools(&changes, &insertions(state.lease_pools().unwrap())).unwrap();
+    copy.update_peers(&insertions(state.peers().unwrap())).unwrap();
+    copy.update_voters(&insertions(state.voters().unwrap())).unwrap();
     state.names().unwrap().iter().for_each(|(name, records)| copy.set_name(name, records).unwrap());
     state.offers().unwrap().iter().for_each(|(source, exports)| copy.set_offer(source, exports).unwrap());
     state.cut_offs().unwrap().iter().for_each(|(cluster, record)| copy.set_cut_off(cluster, record).unwrap());
@@ -156,13 +180,22 @@ fn assert_whole(directory: &Directory) {
     assert_eq!(directory.open().unwrap().next_incarnation().unwrap(), Incarnation(2));
     let state = directory.open().unwrap();
     assert_released_values(&state);
-    let [loaded, released] = [rewritten(&state), Directory::released()].map(|directory| {
-        let database = directory.database();
-        let by_bytes = TABLES_BY_BYTES.map(|name| rows::<&[u8], &[u8]>(&database, name));
-        let by_name = TABLES_BY_NAME.map(|name| rows::<&str, &[u8]>(&database, name));
-        (by_bytes, by_name, rows::<u64, &[u8]>(&database, "freed"))
-    });
-    assert_eq!(loaded, released);
+    assert_eq!(tables(&rewritten(&state), &[]), tables(&Directory::released(), &[]));
+}
+
+#[test]
+fn the_database_of_908e1de5_opens_whole() {
+    let [directory, untouched] = [&include_bytes!("released/908e1de5.tar.gz")[..]; 2].map(Directory::recorded);
+    assert_eq!(directory.open().unwrap().next_incarnation().unwrap(), Incarnation(2));
+    let state = directory.open().unwrap();
+    assert!(state.identity().peer_id().to_string().starts_with("145dc457"));
+    assert_eq!(state.load().unwrap().leases.len(), 3, "the node and two pods");
+    assert_eq!(state.lease_pools().unwrap().into_values().next().unwrap().cidr.to_string(), "10.36.0.0/24");
+    assert_eq!(state.reservations().unwrap(), [[10, 32, 0, 99].into()].into());
+    assert_eq!(state.targets().unwrap(), ["198.18.0.99:6783"]);
+    assert!(state.pools().unwrap().is_some() && state.is_on(Switch::Exposed).unwrap());
+    let later = ["lease-pools", "peers", "voters"];
+    assert_eq!(tables(&rewritten(&state), &later), tables(&untouched, &later));
 }
 
 #[test]

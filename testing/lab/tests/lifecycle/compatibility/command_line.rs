@@ -70,7 +70,7 @@ fn accepts(command: &str, flag: &str) -> bool {
 #[test]
 fn released_subcommands_flags_and_variables_exist() {
     let (snapshot, mut current) = (Snapshot::read("command-line"), BTreeSet::new());
-    for binary in ["meshd", "meshctl", "mesh-npc", "mesh-cluster", "mesh-image", "meshlab"] {
+    for binary in ["meshd", "meshctl", "mesh-npc", "mesh-cluster", "mesh-aws", "mesh-docker", "mesh-image", "meshlab"] {
         collect(binary, &mut current);
     }
     // Aliases and hidden flags work without appearing in the help.

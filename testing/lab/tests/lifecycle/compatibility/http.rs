@@ -10,7 +10,8 @@ use super::{DEADLINE, Snapshot};
 
 /// Subcommands whose top-level keys are recorded. The API crate's own test covers every nested key.
 const OUTPUTS: &str = "status,peers,clusters,connections,paths,map,multicast,ipam status,ipam check,\
-    ipam reclaim --dry-run,dns list,policy list,services,expose,hide,version";
+    ipam reclaim --dry-run,dns list,policy list,services,expose,hide,version,ps,pool list,floating,routes,bgp,\
+    token list,secret status";
 
 fn request(host: &Host, server: &str, method: &str, path: &str) -> String {
     let (socket, port) = match server {

@@ -1,19 +1,32 @@
-//! Compatibility with the last release. See `docs/development/compatibility.md`.
+//! Compatibility with the releases. See `docs/development/compatibility.md`.
 
 mod command_line;
 mod helm;
 mod http;
+mod openapi;
+mod state;
 mod upgrade;
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
+
+use meshwork_lab::{Progress, eventually};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn wait_until<T: Debug>(what: &str, observe: impl Fn() -> meshwork_lab::Result<T>, holds: impl Fn(&T) -> bool) {
+    eventually(DEADLINE, what, || {
+        let found = observe();
+        Ok(if found.as_ref().is_ok_and(&holds) { Progress::Done(()) } else { Progress::Missing(format!("{found:?}")) })
+    })
+    .unwrap();
 }
 
 /// One kind of released interface, one item per line.
