@@ -20,6 +20,8 @@ TEST_RUNNER = env CARGO_TARGET_$(HOST)_RUNNER=scripts/test-runner
 NEXTEST = $(ROOT) true && MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo nextest run --locked --workspace
 # Arguments for cargo-nextest, such as TESTS=fail_closed. Profiles and groups are in .config/nextest.toml.
 TESTS ?=
+# $(call use_release,RELEASE,PROGRAMS) points the tests at released binaries.
+use_release = earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries $(1) $(2))) && export MESHWORK_EARLIER="$$earlier"
 
 .NOTPARALLEL:
 .PHONY: check conformance docs test-build test-doc test-install test-names test-upgrade test-vm
@@ -69,7 +71,7 @@ demo:
 	@$(ROOT) $(TARGET)/demo/meshlab demo
 
 # Lint, and the tests that need no root.
-check: lint test-names test-doc
+check: lint test-names test-doc test-scripts
 	cargo nextest run --locked --workspace --profile check $(TESTS)
 
 test-build:
@@ -100,6 +102,11 @@ test-names:
 	@scripts/setup check
 	scripts/faults check
 
+# Tests .ci/run, the build cache and test-all with stubs.
+.PHONY: test-scripts
+test-scripts:
+	python3 -B -m unittest discover --start-directory testing/scripts
+
 # Installs and uninstalls on a real Kubernetes cluster of three nodes.
 test-k8s: test-build
 	@scripts/setup kubernetes
@@ -125,11 +132,30 @@ test-faults: test-build
 	@scripts/setup kubernetes
 	$(ROOT) true && MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) scripts/faults run $(if $(FAULT),"$(FAULT)")
 
-# Runs the last release beside this build and compares their Rust APIs. MESHWORK_EARLIER can name its built binaries.
-test-upgrade: test-build
+# Runs each of RELEASES beside this build, and compares the Rust APIs.
+RELEASES = $(shell scripts/released list)
+.PHONY: test-api test-mixed test-takeover
+test-upgrade: test-mixed test-api
+
+# MESHWORK_EARLIER can name the binaries of one release. A module `before_COMMIT` has the tests for older releases only.
+test-mixed: test-build
+	$(if $(and $(MESHWORK_EARLIER),$(word 2,$(RELEASES))),$(error set RELEASES to the release in MESHWORK_EARLIER))
+	status=0; for release in $(RELEASES); do \
+		filter='test(compatibility::upgrade::)'; \
+		for known in $$(scripts/released list); do \
+			filter="$$filter - test(before_$$known::)"; [ $$known != $$release ] || break; \
+		done; \
+		$(call use_release,$$release,meshd meshctl mesh-npc) && \
+			$(NEXTEST) --run-ignored only --no-capture -E "$$filter" $(TESTS) || status=1; \
+	done; exit $$status
+
+# The part of test-mixed that CI runs.
+test-takeover: test-build
+	$(call use_release,$(lastword $(RELEASES)),meshd meshctl) && \
+		$(NEXTEST) --run-ignored only a_takeover_from_the_release_loses_no_encrypted_packet
+
+test-api:
 	@scripts/setup upgrade
-	earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries)) && export MESHWORK_EARLIER="$$earlier" && \
-		$(NEXTEST) --run-ignored only --no-capture compatibility::upgrade::
 	scripts/released api
 
 # Installs the package in an emulated Debian 12 host; see docs/development/testing.md. Not part of CI.
@@ -179,13 +205,19 @@ fuzz:
 	@scripts/setup fuzz
 	scripts/fuzz run $(FUZZ_SECONDS)
 
-# Runs every slow suite, or those in SUITES. A failure does not stop the others, so that one run reports every problem.
-SUITES := test-long test-faults test-upgrade test-conformance test-conformance-proxy test-vm test-kube-proxy test-nft \
+# Runs every suite, or those in SUITES, that has not passed at this commit. FRESH=1 also runs those that have.
+SUITES := ci test-long test-faults test-upgrade test-conformance test-conformance-proxy test-vm test-kube-proxy test-nft \
 	test-install test-release test-ui fuzz
-.PHONY: test-all list-suites test-conformance test-conformance-proxy
+.PHONY: ci test-all test-status list-suites test-conformance test-conformance-proxy
 test-all:
-	@failed=; for suite in $(SUITES); do $(MAKE) $$suite || failed="$$failed $$suite"; done; \
-		[ -z "$$failed" ] || { echo "test-all: failed:$$failed" >&2; exit 1; }
+	@scripts/suites $(if $(FRESH),rerun,run) $(SUITES)
+
+# Prints the commit at which each suite last passed.
+test-status:
+	@scripts/suites status $(SUITES)
+
+ci:
+	.ci/run
 
 # The nightly workflow starts one job for each.
 list-suites:
@@ -221,12 +253,12 @@ bench-names: build
 	@scripts/setup names
 	MESHWORK_BIN=$(BIN) $(TEST_RUNNER) cargo bench --locked -p meshwork-lab --bench names
 
-# Compares a node's API server traffic and memory with the last release, at 1,000 Nodes and 30,000 Pods. Both are debug builds.
+# Compares a node's API server traffic and memory with the first release, at 1,000 Nodes and 30,000 Pods. Both are debug builds.
 .PHONY: bench-watches
 bench-watches:
 	@scripts/setup build apiserver
 	scripts/build dev $(TEST_BIN)
-	earlier=$(or $(abspath $(MESHWORK_EARLIER)),$$(scripts/released binaries)) && export MESHWORK_EARLIER="$$earlier" && \
+	$(call use_release,$(firstword $(RELEASES))) && \
 		MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) cargo test --locked -p meshwork-lab --bench watches
 
 # Compares the service proxy with kube-proxy's nftables mode at SERVICES Services. PROFILE=dev uses debug binaries.

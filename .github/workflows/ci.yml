@@ -23,6 +23,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          # The takeover test builds the last release from the history.
+          fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
       - uses: actions/cache@v4
@@ -30,4 +32,11 @@ jobs:
           path: ~/.cache/meshwork/tools
           key: tools-${{ hashFiles('scripts/tools', 'testing/lab/tests/fixtures/**/go.sum') }}
           restore-keys: tools-
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/meshwork/dependencies.tar
+            ~/.cache/meshwork/released
+          key: build-${{ hashFiles('Cargo.lock', '**/Cargo.toml', 'scripts/released', '.github/workflows/ci.yml') }}
+          restore-keys: build-
       - run: .ci/run

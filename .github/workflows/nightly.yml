@@ -39,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests build the last release from the history.
+          # The upgrade tests build the releases from the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
