@@ -16,7 +16,7 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::datapath::kernel::subnet_traffic::BYPASS_MARK;
+use crate::datapath::kernel::layout::BYPASS_MARK;
 use crate::datapath::kernel::underlay::resolver_configuration;
 
 /// The system's resolver goes first, because only it knows `/etc/hosts` and split DNS.

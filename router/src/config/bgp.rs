@@ -119,7 +119,7 @@ impl OutsideAccess {
 
 impl BgpSettings {
     /// `None` while BGP is off.
-    pub(crate) fn access(&self) -> Option<OutsideAccess> {
+    fn access(&self) -> Option<OutsideAccess> {
         (!self.bgp_peer.is_empty()).then(|| OutsideAccess {
             has_pods: !self.bgp_no_pods,
             cluster_ips: IpNet::aggregate(&self.bgp_cluster_ips),

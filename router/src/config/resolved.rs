@@ -3,13 +3,14 @@
 use std::env;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use meshwork_kubernetes::Server;
 use meshwork_logging::LogFormat;
 use meshwork_tunnel::DatapathOptions;
 
 use super::migration::MigrationSettings;
 use super::{
-    BgpConfig, ClusterRanges, Config, ConfigError, DiagnosticsSettings, HostFirewall, HostSettings, NodeEncryption,
+    BgpConfig, ClusterRanges, Config, ConfigError, DiagnosticsSettings, HostFirewall, HostForwarding, NodeEncryption,
     PodSettings, RecoverySettings, ServiceProxyConfig, Settings, SubnetSettings, TcpConfig, meaningless_variables,
 };
 
@@ -20,7 +21,8 @@ pub(crate) struct Resolved {
     pub(crate) is_idle: bool,
     pub(crate) log_format: LogFormat,
     pub(crate) manages_firewall: bool,
-    pub(crate) perimeter: HostSettings,
+    pub(crate) allowed_sources: Vec<IpNet>,
+    pub(crate) restricts_transit: bool,
     pub(crate) datapath: DatapathOptions,
     pub(crate) pods: PodSettings,
     pub(crate) recovery: RecoverySettings,
@@ -56,7 +58,8 @@ impl Resolved {
             is_idle: flags.idle,
             log_format,
             manages_firewall: host.host_firewall == HostFirewall::Auto,
-            perimeter: host.clone(),
+            allowed_sources: IpNet::aggregate(&host.allow_source),
+            restricts_transit: host.host_forwarding == HostForwarding::Auto,
             datapath: datapath.options(),
             pods,
             recovery,

@@ -287,7 +287,7 @@ async fn assemble(
         groups,
     };
     disk_reserve::replenish(&config.state_dir);
-    let perimeter = Perimeter::new(&settings.perimeter, config.state_dir.join("forwarding"));
+    let perimeter = Perimeter::new(settings, config.state_dir.join("forwarding"));
     let Carried { tun, socket, estate, sessions } = carrier.carry(&mut netlink, &config).await?;
     let sink = Box::new(QueueSink(Arc::clone(&control_queue)));
     let tunnel = Tunnel::start_with(settings.datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;

@@ -10,7 +10,7 @@ use super::guard::OverlayDevices;
 use super::layout::{FromOutside, Guard, TO_OUTSIDE, Transit};
 use super::ruleset::Action::{Accept, Deny, Goto};
 use super::ruleset::{FAMILIES, Ruleset};
-use crate::config::{HostForwarding, HostSettings, OutsideAccess};
+use crate::config::{OutsideAccess, Resolved};
 use crate::support::runtime_files;
 
 /// Names of the drop counters, which are also the drop reasons in `status` and in metrics.
@@ -42,14 +42,14 @@ pub(crate) struct Perimeter {
 
 impl Perimeter {
     /// Must be called before forwarding is enabled.
-    pub(crate) fn new(settings: &HostSettings, record: PathBuf) -> Self {
+    pub(crate) fn new(settings: &Resolved, record: PathBuf) -> Self {
         let recorded = runtime_files::read::<(Option<[u8; 16]>, _)>(&record, MAX_RECORD_BYTES);
         let mut perimeter = Self {
-            allowed_sources: IpNet::aggregate(&settings.allow_source),
+            allowed_sources: settings.allowed_sources.clone(),
             migrating_from: IpNet::aggregate(&settings.migration.migrate_from),
-            has_service_proxy: settings.service_proxy.service_proxy,
-            announced: settings.bgp.access(),
-            restrict_transit: settings.host_forwarding == HostForwarding::Auto,
+            has_service_proxy: settings.service_proxy.is_some(),
+            announced: settings.bgp.as_ref().map(|bgp| bgp.access.clone()),
+            restrict_transit: settings.restricts_transit,
             enabled_by_us: recorded
                 .filter(|(id, _)| *id == boot::id().ok())
                 .map(|(_, by_us)| by_us)

@@ -6,33 +6,12 @@ use ipnet::IpNet;
 use meshwork_api::health::PROBE_LINK;
 
 use super::table::Family;
+pub(crate) use crate::datapath::kernel::ruleset::Hook;
 use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
 use crate::diagnostics::packet::{Packet, Phase, Protocol};
 
 /// The common prefix of the tunnel and VXLAN devices.
 pub(super) const TUNNEL_PREFIX: &str = "meshwork";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Hook {
-    Prerouting,
-    Input,
-    Forward,
-    Output,
-    Postrouting,
-}
-
-impl Hook {
-    pub(crate) fn parse(name: &str) -> Option<Self> {
-        match name.to_ascii_lowercase().as_str() {
-            "prerouting" => Some(Self::Prerouting),
-            "input" => Some(Self::Input),
-            "forward" => Some(Self::Forward),
-            "output" => Some(Self::Output),
-            "postrouting" => Some(Self::Postrouting),
-            _ => None,
-        }
-    }
-}
 
 /// Where a packet comes from or goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

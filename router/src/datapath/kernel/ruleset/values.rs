@@ -7,13 +7,26 @@ use ipnet::IpNet;
 
 use crate::datapath::kernel::{POD_LINK_PREFIX, TUN_NAME};
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
     Prerouting,
     Input,
     Forward,
     Output,
     Postrouting,
+}
+
+impl Hook {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        match name.to_ascii_lowercase().as_str() {
+            "prerouting" => Some(Self::Prerouting),
+            "input" => Some(Self::Input),
+            "forward" => Some(Self::Forward),
+            "output" => Some(Self::Output),
+            "postrouting" => Some(Self::Postrouting),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Clone, Copy)]

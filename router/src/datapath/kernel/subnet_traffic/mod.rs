@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use meshwork_wire::PeerId;
 
-pub(crate) use super::layout::BYPASS_MARK;
-
 /// The desired state for subnet routes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SubnetTraffic {
