@@ -68,8 +68,8 @@ fn a_runtime_calls_status(Node { host, .. }: &Node<'_>) {
 
 fn an_unwritable_configuration_is_a_fault(node: &Node<'_>) {
     // Permissions do not stop root, but a directory in place of the temporary file does.
-    let [list, obstacle] =
-        ["10-meshwork.conflist", ".10-meshwork.conflist.new"].map(|name| node.host.directory().join("cni").join(name));
+    let [list, obstacle] = ["10-meshwork.conflist", ".10-meshwork.conflist.meshwork-new"]
+        .map(|name| node.host.directory().join("cni").join(name));
     fs::create_dir(&obstacle).unwrap();
     fs::remove_file(&list).unwrap();
     node.wait_for_status(&["mesh-cluster:"], "cannot write the CNI configuration");
