@@ -270,7 +270,7 @@ impl Dns {
         let watches = self.feed.monitor.health().faults.into_iter();
         unbound
             .chain(upstream.map(|cause| Fault::new(code::DNS_UPSTREAM_FAILED, cause)))
-            .chain(watches.map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error).within("cluster DNS")))
+            .chain(watches.map(|error| Fault::from_error(code::KUBERNETES_SYNC_FAILED, error).within("cluster DNS")))
             .collect()
     }
 

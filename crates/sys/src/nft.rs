@@ -61,8 +61,7 @@ pub fn delete_table(family: &str, name: &str) -> Result<()> {
 
 fn run(arguments: &[&str], script: &str) -> Result<Output> {
     run_tool("nft", arguments, script).map_err(|source| match source.kind() {
-        ErrorKind::TimedOut => Error::NoAnswer { operation: "run nft".into(), seconds: TIMEOUT.as_secs() },
-        ErrorKind::FileTooLarge => Error::refused("read the output of nft", source),
+        ErrorKind::TimedOut | ErrorKind::FileTooLarge => Error::refused("run nft", source),
         _ => Error::NftMissing { source },
     })
 }

@@ -217,7 +217,7 @@ impl Speaker<'_> {
             Fault::new(code::BGP_ROUTES_WITHHELD, cause).with_remedy("resolve the proxy's problems in `meshctl status`")
         });
         let watches = monitor.health().faults.into_iter();
-        let watches = watches.map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error).within("BGP"));
+        let watches = watches.map(|error| Fault::from_error(code::KUBERNETES_SYNC_FAILED, error).within("BGP"));
         down.chain(unsent).chain(withheld).chain(watches).chain(self.address_error.clone()).collect()
     }
 

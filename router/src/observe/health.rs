@@ -44,8 +44,8 @@ pub(crate) struct Health {
     pub(crate) service_proxy: Option<ProxySummary>,
     pub(crate) bgp: Arc<Bgp>,
     recorded_ready: Option<bool>,
-    /// Not the texts, because durations and counters change while the fault stays the same.
-    recorded_codes: Option<Vec<String>>,
+    /// Without digits, because durations and counters change while the fault stays the same.
+    recorded_causes: Option<Vec<String>>,
 }
 
 impl Health {
@@ -66,11 +66,12 @@ impl Health {
                 false => events.record(EventKind::NotReady, nickname, &reasons.join("; ")),
             }
         }
-        let codes = Some(faults.iter().map(|fault| fault.code.clone()).collect());
-        if self.recorded_codes == codes {
+        let without_digits = |fault: &Fault| fault.cause.replace(|letter: char| letter.is_ascii_digit(), "");
+        let causes = Some(faults.iter().map(without_digits).collect());
+        if self.recorded_causes == causes {
             return;
         }
-        self.recorded_codes = codes;
+        self.recorded_causes = causes;
         if reasons.is_empty() {
             events.record(EventKind::Healthy, nickname, "no problems found");
         } else {

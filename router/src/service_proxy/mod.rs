@@ -265,7 +265,7 @@ fn health(shared: &Shared) -> (ProxySummary, TaskReport) {
         )
     });
     let others = [&status.kube_proxy_fault, &status.listener_fault, &status.flow_fault].into_iter().flatten().cloned();
-    let of_watches = watches.faults.iter().map(|error| Fault::from_error(code::KUBERNETES_WATCH_FAILED, error));
+    let of_watches = watches.faults.iter().map(|error| Fault::from_error(code::KUBERNETES_SYNC_FAILED, error));
     let faults = of_watches.chain(failure.or(waiting)).chain(catalog_fault).chain(others);
     let report = TaskReport {
         overflows: overflows.into_iter().chain(status.affinity_overflows.iter().cloned()).collect(),

@@ -17,7 +17,7 @@ macro_rules! codes {
             pub const $constant: Code = Code { name: $name, remedy: $remedy };
         )*
 
-        /// All codes in the order of reporting, which puts causes before their consequences.
+        /// All codes in the order of reporting, which puts likely causes before their consequences.
         pub const ALL: &[Code] = &[$($constant),*];
     };
 }
@@ -27,27 +27,28 @@ codes! {
     NO_LINK = "no_link", "check that a peer runs and that its UDP port is reachable";
     TCP_FALLBACK_FAILED = "tcp_fallback_failed", "check the TCP listener, and any proxy on the way to it";
     HUB_FULL = "hub_full", "add another publicly reachable member";
+    DISK_UNWRITABLE = "disk_unwritable", "free some space, or repair the disk";
+    STATE_SUPERSEDED = "state_superseded", "start a restored node again after it exits, or reset a clone";
     IPAM_WAITING = "ipam_waiting", "see `meshctl ipam`; start the peers that it waits for, or remove dead ones";
     IPAM_CONFLICT = "ipam_conflict", "see `meshctl ipam` for the nodes that disagree";
     DRAINED = "drained", "run `meshctl drain --cancel` to use it again";
     NO_OVERLAY_ADDRESS = "no_overlay_address", "resolve this node's other faults";
-    DISK_UNWRITABLE = "disk_unwritable", "free some space, or repair the disk";
+    KERNEL_NOT_CONFIGURED = "kernel_not_configured", "if this lasts, read the log of meshd and dmesg";
     PROBE_FAILED = "probe_failed", "check the host's firewall and routing rules";
     FORWARDING_BLOCKED = "forwarding_blocked", "accept pod traffic in the host's forward chains";
     POLICY_CONTROLLER_DOWN = "policy_controller_down", "start or restart mesh-npc";
     POLICY_NOT_ENFORCED = "policy_not_enforced", "see `meshctl policy list` and the log of mesh-npc";
     BGP_SESSION_DOWN = "bgp_session_down", "compare `meshctl bgp` with the router's configuration";
-    BGP_ROUTES_WITHHELD = "bgp_routes_withheld", "see `meshctl bgp`";
-    KUBERNETES_WATCH_FAILED = "kubernetes_watch_failed", "check the API server's address, the credentials and RBAC";
+    KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", "check the API server's address, the credentials and RBAC";
     SERVICES_NOT_LISTED = "services_not_listed", "wait for the API server";
     SERVICES_NOT_APPLIED = "services_not_applied", "read the log of meshd and dmesg";
     NODE_PORTS_UNAVAILABLE = "node_ports_unavailable", "correct --nickname or --node-port-address";
     KUBE_PROXY_PRESENT = "kube_proxy_present", "remove kube-proxy and its rules";
     HEALTH_PORT_UNAVAILABLE = "health_port_unavailable", "stop the program that has the port";
+    BGP_ROUTES_WITHHELD = "bgp_routes_withheld", "see `meshctl bgp`";
     UNENCRYPTED_TRAFFIC = "unencrypted_traffic", "stop meshd and check the routes";
     POD_QUARANTINED = "pod_quarantined", "restart the pod";
     RANGE_MISMATCH = "range_mismatch", "start every node with the same --ipam-range";
-    KERNEL_NOT_CONFIGURED = "kernel_not_configured", "if this lasts, read the log of meshd and dmesg";
     HOST_NETWORK_OVERLAP = "host_network_overlap", "move the pod range or the host's network";
     DNS_NOT_LISTENING = "dns_not_listening", "stop the program that has the address, or change --dns-listen";
     DNS_UPSTREAM_FAILED = "dns_upstream_failed", "check --dns-upstream and the host's resolver configuration";
@@ -73,7 +74,6 @@ codes! {
     UNKNOWN_VARIABLE = "unknown_variable", "`meshd --help` lists the settings";
     RESERVED_INTERFACE_NAME = "reserved_interface_name", "rename the interface";
     MTU_TOO_LARGE = "mtu_too_large", "lower --mtu";
-    STATE_SUPERSEDED = "state_superseded", "start a restored node again after it exits, or reset a clone";
     GOSSIP_QUOTA_FULL = "gossip_quota_full", "run fewer pods on this node";
     NO_PATH = "no_path", "check UDP in both directions, and --relay-limit";
     NODE_ENCRYPTION_INCOMPLETE = "node_encryption_incomplete", "give every node --node-encryption and a unique address";

@@ -53,7 +53,7 @@ pub(super) async fn report(
             outdated = settings_are_outdated(&client, &place, &marker).await;
         }
         let mut health = monitor.health();
-        let mut found = Vec::from_iter(health.faults.drain(..).map(|text| (code::KUBERNETES_WATCH_FAILED, text)));
+        let mut found = Vec::from_iter(health.faults.drain(..).map(|text| (code::KUBERNETES_SYNC_FAILED, text)));
         // The init container of a replacement pod removes the marker.
         if outdated == Some(true) && marker.exists() {
             found.push((code::SETTINGS_OUTDATED, OUTDATED_SETTINGS.to_owned()));
