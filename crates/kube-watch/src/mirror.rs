@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::object_map::ObjectMap;
-use crate::store::{Consumer, Store, Subscription};
+use crate::store::{Consumer, Snapshot, Store, Subscription};
 use crate::{DiskCache, Listener, Monitor, Watch};
 
 /// How long to wait for a server that neither answers nor fails.
@@ -121,12 +121,12 @@ impl<'a> Mirror<'a> {
 /// Writes snapshots at a limited rate. Never returns.
 async fn save_changes(store: &RefCell<Store<'_>>, changed: &Notify) {
     loop {
-        let Some((caches, snapshot)) = store.borrow_mut().take_snapshot() else {
+        let Some(snapshots) = store.borrow_mut().take_snapshot() else {
             changed.notified().await;
             continue;
         };
-        let bytes: usize = snapshot.values().map(ObjectMap::json_bytes).sum();
-        let saved = spawn_blocking(move || DiskCache::save_all(&caches, &snapshot)).await;
+        let bytes: usize = snapshots.iter().flat_map(|it| it.kinds.values()).map(ObjectMap::json_bytes).sum();
+        let saved = spawn_blocking(move || snapshots.iter().flat_map(Snapshot::save).collect()).await;
         store.borrow_mut().finish_save(saved.unwrap_or_default());
         let interval = MIN_SAVE_INTERVAL.max(Duration::from_secs((bytes / SAVED_BYTES_PER_SECOND) as u64));
         let saved_at = Instant::now();

@@ -31,8 +31,6 @@ struct Kind {
     objects: ObjectMap,
     /// Whether it has several consumers. Their caches may differ in age and fields, so those stay out of `objects`.
     is_shared: bool,
-    /// The cached objects that stayed out.
-    restored: BTreeSet<ObjectKey>,
 }
 
 /// One consumer's use of one kind.
@@ -43,12 +41,31 @@ pub(crate) struct Subscription<'a> {
     origin: Origin,
     /// Kept while the origin is pending.
     cached: Option<Vec<Box<RawValue>>>,
+    /// The cached objects of a shared kind, until it is listed.
+    restored: Option<ObjectMap>,
     listener: Box<dyn Listener<Value> + 'a>,
 }
 
 impl<'a> Subscription<'a> {
     pub(crate) fn new(fields: Fields, churn: Churn, may_skip: bool, listener: impl Listener<Value> + 'a) -> Self {
-        Self { fields, churn, may_skip, origin: Origin::Pending, cached: None, listener: Box::new(listener) }
+        Self {
+            fields,
+            churn,
+            may_skip,
+            origin: Origin::Pending,
+            cached: None,
+            restored: None,
+            listener: Box::new(listener),
+        }
+    }
+
+    /// What the listener has been given. Objects from a partial list are newer than restored ones.
+    fn objects(&self, kind: &Kind) -> ObjectMap {
+        let Some(mut all) = self.restored.clone() else { return kind.objects.clone() };
+        for (key, json) in kind.objects.iter() {
+            all.insert(key, json);
+        }
+        all
     }
 
     /// A malformed field that only another consumer uses must not make an object undecodable.
@@ -126,8 +143,9 @@ impl<'a> Consumer<'a> {
             let Ok(object) = serde_json::from_str(json.get()) else { return ControlFlow::Continue(()) };
             let key = ObjectKey::of_json(&object);
             if !kind.objects.contains(&key) {
+                let own = &mut self.subscription(index).restored;
                 if kind.is_shared {
-                    kind.restored.insert(key);
+                    own.get_or_insert_with(ObjectMap::new).insert(key, json);
                 } else {
                     kind.objects.insert(key, json);
                 }
@@ -164,6 +182,19 @@ impl<'a> Consumer<'a> {
     }
 }
 
+/// The objects of each kind, and the caches that are to share them.
+#[derive(Default)]
+pub(crate) struct Snapshot {
+    pub(crate) caches: Vec<DiskCache>,
+    pub(crate) kinds: BTreeMap<String, ObjectMap>,
+}
+
+impl Snapshot {
+    pub(crate) fn save(&self) -> Vec<Result<(), CacheError>> {
+        DiskCache::save_all(&self.caches, &self.kinds)
+    }
+}
+
 pub(crate) struct Store<'a> {
     kinds: Vec<Kind>,
     consumers: Vec<Consumer<'a>>,
@@ -174,7 +205,7 @@ impl<'a> Store<'a> {
     pub(crate) fn load(names: impl Iterator<Item = String>, mut consumers: Vec<Consumer<'a>>) -> Self {
         let kinds = Vec::from_iter(names.enumerate().map(|(index, name)| {
             let is_shared = subscribers(&mut consumers, index).count() > 1;
-            Kind { name, objects: ObjectMap::new(), is_shared, restored: BTreeSet::new() }
+            Kind { name, objects: ObjectMap::new(), is_shared }
         }));
         consumers.iter_mut().for_each(|consumer| consumer.load(&kinds));
         Self { kinds, consumers, is_urgent: false }
@@ -198,7 +229,9 @@ impl<'a> Store<'a> {
                 self.deliver_change(index, key, WatchEvent::Gone)?;
             }
             Event::Listed(keys) => {
-                let known = kind.objects.iter().map(|(key, _)| key).chain(mem::take(&mut kind.restored));
+                let consumers = subscribers(&mut self.consumers, index);
+                let restored = Vec::from_iter(consumers.filter_map(|it| it.subscription(index).restored.take()));
+                let known = restored.iter().chain([&kind.objects]).flat_map(ObjectMap::iter).map(|(key, _)| key);
                 let gone: BTreeSet<ObjectKey> = known.filter(|key| !keys.contains(key)).collect();
                 gone.into_iter().try_for_each(|key| self.handle(index, Event::Gone(key)))?;
                 for consumer in subscribers(&mut self.consumers, index) {
@@ -250,23 +283,27 @@ impl<'a> Store<'a> {
         subscribers(&mut self.consumers, index).try_for_each(|it| it.restore(index, &mut self.kinds[index]))
     }
 
-    /// The caches that are due, and one snapshot of all their kinds.
-    pub(crate) fn take_snapshot(&mut self) -> Option<(Vec<DiskCache>, BTreeMap<String, ObjectMap>)> {
-        let (mut caches, mut snapshot) = (Vec::new(), BTreeMap::new());
+    /// The snapshots that are due: one for all consumers, or one for each while any has restored objects of its own.
+    pub(crate) fn take_snapshot(&mut self) -> Option<Vec<Snapshot>> {
+        let differ = self.consumers.iter().flat_map(|it| it.subscriptions.values()).any(|it| it.restored.is_some());
+        let mut snapshots = Vec::<Snapshot>::new();
         for consumer in &mut self.consumers {
-            let kinds = consumer.subscriptions.iter().map(|(index, it)| (&self.kinds[*index], it.origin));
-            let is_whole = kinds.clone().all(|(kind, origin)| origin == Origin::Server || !kind.is_shared);
-            consumer.is_saving = is_whole && consumer.needs_save() && consumer.cache.is_some();
+            consumer.is_saving = consumer.needs_save() && consumer.cache.is_some();
             if consumer.is_saving {
                 (consumer.has_unsaved, self.is_urgent) = (false, false);
-                caches.extend(consumer.cache.clone());
-                snapshot.extend(kinds.map(|(kind, _)| (kind.name.clone(), kind.objects.clone())));
+                let mut snapshot = snapshots.pop_if(|_| !differ).unwrap_or_default();
+                snapshot.caches.extend(consumer.cache.clone());
+                for (index, subscription) in &consumer.subscriptions {
+                    let kind = &self.kinds[*index];
+                    snapshot.kinds.insert(kind.name.clone(), subscription.objects(kind));
+                }
+                snapshots.push(snapshot);
             }
         }
-        (!caches.is_empty()).then_some((caches, snapshot))
+        (!snapshots.is_empty()).then_some(snapshots)
     }
 
-    /// Takes one result per cache of the last snapshot. A missing result is a failure.
+    /// Takes one result per cache of the last snapshots. A missing result is a failure.
     pub(crate) fn finish_save(&mut self, results: Vec<Result<(), CacheError>>) {
         let mut results = results.into_iter();
         for consumer in self.consumers.iter_mut().filter(|consumer| consumer.is_saving) {

@@ -33,8 +33,8 @@ fn start<'a>(cache: &DiskCache, forbid_rollback: bool, log: &'a RefCell<String>)
 }
 
 fn save(store: &mut Store<'_>) {
-    let (caches, snapshot) = store.take_snapshot().unwrap();
-    store.finish_save(DiskCache::save_all(&caches, &snapshot));
+    let snapshots = store.take_snapshot().unwrap();
+    store.finish_save(snapshots.iter().flat_map(Snapshot::save).collect());
 }
 
 fn list(store: &mut Store<'_>, index: usize, names: &[&str]) {
@@ -129,7 +129,6 @@ fn separate_caches_open_whole_and_become_one_file_of_the_same_format() {
     let mut store = three.start_in_outage();
     assert_eq!(three.events(), ["+a..", "+b..", ""], "a new consumer gets no objects that may lack its fields");
     list(&mut store, 0, &["b"]);
-    assert!(store.take_snapshot().is_none(), "the store lacks the cached slices");
     list(&mut store, 1, &[]);
     assert_eq!(three.events(), ["+b-a.."; 3]);
     save(&mut store);
@@ -140,6 +139,19 @@ fn separate_caches_open_whole_and_become_one_file_of_the_same_format() {
     three.caches[0].save(&json!({ "services": [], "endpointslices": [] })).unwrap();
     three.start_in_outage();
     assert_eq!(three.events(), ["..", "+b..", "+b.."], "a separate write leaves the others alone");
+}
+
+#[test]
+fn changes_are_saved_while_another_shared_kind_comes_from_the_caches() {
+    let three = Three::new();
+    for (cache, name) in three.caches.iter().zip(["a", "b"]) {
+        cache.save(&json!({ "services": [{ "metadata": { "name": name } }], "endpointslices": [] })).unwrap();
+    }
+    let mut store = three.start_in_outage();
+    list(&mut store, 1, &["new"]);
+    save(&mut store);
+    three.start_in_outage();
+    assert_eq!(three.events(), ["+a.+new.", "+b.+new.", ""]);
 }
 
 #[test]
