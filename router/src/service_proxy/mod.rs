@@ -287,6 +287,7 @@ async fn search_for_kube_proxy(shared: Arc<Shared>) {
 
 /// Never returns. Listing a large map takes seconds, for which the worker must not wait.
 async fn count_affinity(shared: Arc<Shared>) {
+    let mut previous = Duration::ZERO;
     loop {
         let started = Instant::now();
         match spawn_blocking(affinity::full_maps).await {
@@ -302,7 +303,9 @@ async fn count_affinity(shared: Arc<Shared>) {
             // The runtime is shutting down.
             Err(_) => {}
         }
-        sleep((started.elapsed() * SEARCH_PAUSE_FACTOR).clamp(MIN_COUNT_INTERVAL, MAX_COUNT_INTERVAL)).await;
+        // The first slow count may have caught a map while it was filling, or preceded the list of Services.
+        let cost = started.elapsed().min(std::mem::replace(&mut previous, started.elapsed()));
+        sleep((cost * SEARCH_PAUSE_FACTOR).clamp(MIN_COUNT_INTERVAL, MAX_COUNT_INTERVAL)).await;
     }
 }
 
