@@ -22,8 +22,11 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     let mut text = Lines::default();
     text.line("Version", format!("{} (up {})", response.version, age(response.uptime_s)));
     text.styled_line("Health", &style::state(health(response)));
-    for reason in &response.reasons {
-        text.line("", format!("- {reason}"));
+    for (index, reason) in response.reasons.iter().enumerate() {
+        // A reason omits the general remedy of its code, and earlier daemons report no faults.
+        let omitted = report.faults.get(index).filter(|fault| fault.text == fault.cause);
+        let remedy = omitted.map(|fault| format!("; {}", fault.remedy)).unwrap_or_default();
+        text.line("", format!("- {reason}{remedy}"));
     }
     let mut links = Vec::from_iter(report.faults.iter().map(|fault| &fault.link));
     links.dedup();
@@ -235,11 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_fault_gets_one_link() {
-        use meshwork_api::fault::{Fault, code};
+    fn each_fault_gets_a_remedy_and_each_kind_one_link() {
+        use meshwork_api::fault::{Fault, code, texts};
         let mut report = StatusReport::from(samples::status());
-        report.faults = [code::NO_LINK, code::NO_PATH, code::NO_PATH].map(|code| Fault::new(code, "")).into();
+        report.faults = [code::NO_LINK, code::NO_PATH, code::NO_PATH].map(|code| Fault::new(code, "down")).into();
+        report.faults.push(Fault::new(code::NO_PATH, "slow").with_remedy("wait"));
+        report.status.reasons = texts(&report.faults);
         let text = status(&report, Width::Normal);
+        assert!(text.contains("- down; check UDP") && text.contains("- slow; wait\n"), "{text}");
         assert!(text.lines().filter_map(|line| line.split("faults.md#").nth(1)).eq(["no_link", "no_path"]), "{text}");
     }
 
