@@ -53,7 +53,7 @@ impl Injector {
         matches!(self.0, Entry::Link(..))
     }
 
-    /// Sends an IP packet that is addressed to `destination`. A drop by the firewall is not an error.
+    /// Sends an IP packet that is addressed to `destination`. A drop by the firewall or a qdisc is not an error.
     pub fn send(&self, packet: &[u8], destination: IpAddr) -> Result<()> {
         let sent = match &self.0 {
             Entry::Link(tap, macs) => {
@@ -71,7 +71,7 @@ fn send_raw(packet: &[u8], destination: SocketAddr) -> io::Result<()> {
     let raw = Type::from(libc::SOCK_RAW);
     let socket = Socket::new(Domain::for_address(destination), raw, Some(libc::IPPROTO_RAW.into()))?;
     match socket.send_to(packet, &destination.into()) {
-        Err(error) if error.raw_os_error() != Some(libc::EPERM) => Err(error),
+        Err(error) if !matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOBUFS)) => Err(error),
         _ => Ok(()),
     }
 }

@@ -8,6 +8,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use socket2::{Domain, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 
+use crate::netlink::{Family, PacketPattern};
+use crate::sockopt::dropped_messages;
+
 /// Ethernet header: destination, source, type.
 pub const ETHERNET_HEADER: usize = 14;
 
@@ -87,6 +90,92 @@ impl Tap {
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
         let (address, received) = receive(&self.descriptor, buffer)?;
         Ok((u32::try_from(address.sll_ifindex).unwrap_or_default(), received))
+    }
+}
+
+/// Captures the headers of selected packets on all interfaces. It sees a received packet before tc filters and netdev
+/// chains do, and a sent one only after these and the qdisc have let it pass.
+#[derive(Debug)]
+pub struct HeaderCapture {
+    descriptor: Socket,
+    family: Family,
+}
+
+/// A packet in a [`HeaderCapture`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CapturedHeaders {
+    /// Interface index.
+    pub interface: u32,
+    /// Whether the packet was handed to the driver, as opposed to received.
+    pub is_outgoing: bool,
+    /// The IP header.
+    pub network: Vec<u8>,
+    /// The start of the transport header.
+    pub transport: Vec<u8>,
+}
+
+impl HeaderCapture {
+    /// An IPv6 and a TCP header.
+    const LENGTH: usize = 60;
+
+    /// Starts a capture in the calling thread's namespace. Needs `CAP_NET_RAW`.
+    pub fn open(family: Family, patterns: &[PacketPattern]) -> io::Result<Self> {
+        let capture = Self { descriptor: open(Type::DGRAM, 0)?, family };
+        capture.select(patterns)?;
+        bind(&capture.descriptor, libc::ETH_P_ALL as u16)?;
+        Ok(capture)
+    }
+
+    /// The offset of the protocol number, and the length of the IP header.
+    fn layout(&self) -> (u32, u32) {
+        if self.family == Family::V4 { (9, 20) } else { (6, 40) }
+    }
+
+    /// Replaces the patterns. They assume that a packet has no IP options or extension headers.
+    pub fn select(&self, patterns: &[PacketPattern]) -> io::Result<()> {
+        const BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
+        const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+        const TAKE: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+        let (protocol, transport) = self.layout();
+        let mut program = vec![
+            instruction(LOAD | libc::BPF_ABS as u16, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PROTOCOL) as u32),
+            instruction(EQUALS, 1, 0, self.family.ethertype().into()),
+            instruction(TAKE, 0, 0, 0),
+        ];
+        for pattern in patterns {
+            let mut bytes = vec![(protocol, pattern.protocol)];
+            for (base, fields) in [(0, &pattern.network), (transport, &pattern.transport)] {
+                bytes
+                    .extend(fields.iter().flat_map(|(at, value)| (base + u32::from(*at)..).zip(value.iter().copied())));
+            }
+            for (done, &(offset, value)) in bytes.iter().enumerate() {
+                let to_next_pattern =
+                    u8::try_from(2 * (bytes.len() - done) - 1).map_err(|_| io::ErrorKind::InvalidInput)?;
+                program
+                    .extend([instruction(BYTE, 0, 0, offset), instruction(EQUALS, 0, to_next_pattern, value.into())]);
+            }
+            program.push(instruction(TAKE, 0, 0, Self::LENGTH as u32));
+        }
+        program.push(instruction(TAKE, 0, 0, 0));
+        attach_filter(&self.descriptor, &program)
+    }
+
+    /// The next packet, or [`io::ErrorKind::WouldBlock`].
+    pub fn receive(&self) -> io::Result<CapturedHeaders> {
+        let mut network = vec![0; Self::LENGTH];
+        let (address, length) = receive(&self.descriptor, &mut network)?;
+        network.truncate(length);
+        let transport = network.split_off(length.min(self.layout().1 as usize));
+        let (interface, is_outgoing) =
+            (address.sll_ifindex.cast_unsigned(), address.sll_pkttype == libc::PACKET_OUTGOING);
+        Ok(CapturedHeaders { interface, is_outgoing, network, transport })
+    }
+
+    /// Whether the receive buffer has had room for every packet.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        dropped_messages(&self.descriptor).is_ok_and(|count| count == 0)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use netlink_packet_route::RouteNetlinkMessage;
 
+use super::netfilter::Message;
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
 use super::{
-    accounting, address, batch, connections, firewall, flow_rule, link, log, neighbour, nexthop, route, rule, table,
-    trace, watch,
+    accounting, address, batch, connections, firewall, flow_rule, link, log, neighbour, nexthop, qdisc, route, rule,
+    table, trace, watch, xfrm,
 };
 
 /// Parses a datagram as every reply type and counts the values.
@@ -53,4 +54,15 @@ pub fn packets(datagram: &[u8]) -> usize {
 #[must_use]
 pub fn trace_events(datagram: &[u8], own: &str) -> Vec<super::TraceEvent> {
     trace::read(datagram, own).collect()
+}
+
+/// Parses bytes as qdiscs, IPsec policies, ingress chains and IPsec counters, and counts them.
+#[must_use]
+pub fn drop_evidence(bytes: &[u8]) -> usize {
+    let is_read = |message: &Message<'_>| {
+        qdisc::read(message).is_some()
+            | xfrm::read(message).is_some()
+            | trace::ingress_devices(message, "own").is_some()
+    };
+    Message::all(bytes).filter(is_read).count() + xfrm::read_drops(&String::from_utf8_lossy(bytes)).len()
 }

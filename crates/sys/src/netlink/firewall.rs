@@ -48,6 +48,8 @@ pub enum TableFamily {
     Ip = 2,
     /// IPv6.
     Ip6 = 10,
+    /// The ingress and egress hooks of interfaces.
+    Netdev = 5,
 }
 
 /// Properties of an nftables table.

@@ -20,6 +20,7 @@ mod lookup;
 mod neighbour;
 mod netfilter;
 mod nexthop;
+mod qdisc;
 mod redirect;
 mod route;
 mod rule;
@@ -32,6 +33,7 @@ mod trace;
 mod transactions;
 mod vxlan;
 mod watch;
+mod xfrm;
 
 use std::net::IpAddr;
 
@@ -52,6 +54,7 @@ pub use log::{LoggedPacket, PacketLog};
 pub use lookup::NextHop;
 pub use neighbour::{Forwarding, Neighbour};
 pub use nexthop::Nexthop;
+pub use qdisc::{Qdisc, qdiscs};
 pub use route::{Route, RouteFilter, RouteKind, RouteMtu};
 pub use rule::Rule;
 pub use socket::Netlink;
@@ -61,6 +64,7 @@ pub use trace::{Checkpoint, Hook, PacketPattern, PacketTracer, TraceEvent, Trace
 pub use transactions::Transactions;
 pub use vxlan::Vxlan;
 pub use watch::{Changes, EVERY_INTERFACE, Watch};
+pub use xfrm::{IpsecPolicy, ipsec_drops, ipsec_policies};
 
 pub use crate::compat::forget_connections;
 
@@ -115,6 +119,10 @@ impl Family {
 
     fn number(self) -> u8 {
         self.address_family().into()
+    }
+
+    pub(crate) fn ethertype(self) -> u16 {
+        (if self == Self::V4 { libc::ETH_P_IP } else { libc::ETH_P_IPV6 }) as u16
     }
 
     fn address_family(self) -> AddressFamily {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netlink_packet_core::{NLM_F_DUMP_INTR, NLM_F_REQUEST, NlasIterator};
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NlasIterator};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 
@@ -62,6 +62,26 @@ impl NetfilterSocket {
     /// `header` is the `struct nfgenmsg`.
     pub(super) fn send_request(&mut self, kind: u16, header: [u8; 4], flags: u16, attributes: &[u8]) -> Result<()> {
         self.send(&request(kind, header, flags, attributes))
+    }
+
+    /// Requests a dump and returns what `read` accepts. A concurrent change may hide or repeat an entry.
+    pub(super) fn collect<T>(
+        &mut self,
+        kind: u16,
+        family: u8,
+        rest: &[u8],
+        read: impl Fn(&Message<'_>) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        self.send_request(kind, [family, 0, 0, 0], NLM_F_DUMP, rest)?;
+        let mut entries = Vec::new();
+        loop {
+            for message in Message::all(&self.next()?) {
+                if message.is_last() {
+                    return Ok(entries);
+                }
+                entries.extend(read(&message));
+            }
+        }
     }
 
     /// Sends nftables requests, each with `NLM_F_ACK`, as one transaction.
@@ -161,6 +181,11 @@ impl<'a> Message<'a> {
         self.bytes.get(MESSAGE_HEADER).copied()
     }
 
+    /// The bytes after the `struct nlmsghdr`.
+    pub(super) fn body(&self) -> &'a [u8] {
+        self.bytes.get(MESSAGE_HEADER..).unwrap_or_default()
+    }
+
     /// The bytes after the headers.
     pub(super) fn attributes(&self) -> &'a [u8] {
         self.bytes.get(MESSAGE_HEADER + FAMILY_HEADER..).unwrap_or_default()
@@ -214,6 +239,11 @@ pub(super) fn find(attributes: &[u8], kind: u16) -> Option<Vec<u8>> {
     let mut attributes = NlasIterator::new(attributes).map_while(|attribute| attribute.ok());
     let found = attributes.find(|attribute| attribute.kind() & KIND == kind)?;
     Some(found.value().to_vec())
+}
+
+/// A field of a C structure.
+pub(super) fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
 }
 
 /// The bytes before the first NUL.

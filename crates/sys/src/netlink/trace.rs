@@ -4,9 +4,10 @@
 //! nftables, as in iptables-legacy or routing, is still located. The table belongs to a socket (Linux 5.12) and
 //! disappears with it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NlasIterator};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
@@ -42,6 +43,14 @@ const TYPE_POLICY: u32 = 1;
 /// `NFTA_META_KEY` and `NFTA_META_SREG`.
 const META_KEY: u16 = 2;
 const META_SOURCE: u16 = 3;
+
+/// `NFTA_HOOK_DEV`, `NFTA_HOOK_DEVS` and `NF_INET_INGRESS`.
+const HOOK_DEVICE: u16 = 3;
+const HOOK_DEVICES: u16 = 4;
+const INET_INGRESS: i32 = 5;
+
+/// Each interface costs a transaction.
+const MAX_INGRESS_DEVICES: usize = 256;
 
 /// Room for some thousand events, which wait here between reads.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
@@ -140,7 +149,7 @@ pub enum TraceRecord {
     Passed(Checkpoint),
     /// A rule or a chain policy of another table applied.
     Rule {
-        /// The table's family, or `None` for one that is not for IP.
+        /// The table's family, or `None` for ARP and bridge tables.
         family: Option<TableFamily>,
         /// The table's name.
         table: String,
@@ -158,6 +167,8 @@ pub enum TraceRecord {
 pub struct PacketTracer {
     table: String,
     _owner: NetfilterSocket,
+    /// The owners of the netdev tables.
+    ingress: Vec<NetfilterSocket>,
     events: NetfilterSocket,
 }
 
@@ -172,7 +183,52 @@ impl PacketTracer {
         let mut owner = NetfilterSocket::open("create an owned nftables table (Linux 5.12 or later)")?;
         let table = format!("{name}-{}", owner.port()?);
         owner.transact(&batch(&table, family, patterns))?;
-        Ok(Self { table, _owner: owner, events })
+        Ok(Self { table, _owner: owner, ingress: Vec::new(), events })
+    }
+
+    /// Also selects packets ahead of the ingress chains of other software, which run before prerouting. A match is
+    /// reported as a [`TraceRecord::Rule`] of the netdev table `name-N`. Creates nothing if there are no such chains.
+    pub fn select_on_ingress(&mut self, name: &str, family: Family, patterns: &[PacketPattern]) -> Result<()> {
+        let mut owner = NetfilterSocket::open("trace ingress chains")?;
+        let (list, mut devices) = (Subsystem::Firewall.message(libc::NFT_MSG_GETCHAIN as u16), BTreeSet::new());
+        for tables in [TableFamily::Netdev, TableFamily::Inet] {
+            devices.extend(owner.collect(list, tables as u8, &[], |chain| ingress_devices(chain, name))?.concat());
+        }
+        if devices.is_empty() {
+            return Ok(());
+        }
+        let table = format!("{name}-{}", owner.port()?);
+        let create = creator(TableFamily::Netdev, &table);
+        owner.transact(&[create(
+            libc::NFT_MSG_NEWTABLE,
+            NLM_F_EXCL,
+            &[attribute(TABLE_FLAGS, &TABLE_OWNER.to_be_bytes())],
+        )])?;
+        let ethertype =
+            [load("meta", libc::NFT_META_PROTOCOL), compare(libc::NFT_CMP_EQ, &family.ethertype().to_be_bytes())]
+                .concat();
+        for (index, device) in devices.iter().take(MAX_INGRESS_DEVICES).enumerate() {
+            let chain = format!("ingress_{index}");
+            let hook = [
+                number(nfta::HOOK_NUMBER, libc::NF_NETDEV_INGRESS),
+                number(nfta::HOOK_PRIORITY, i32::MIN),
+                string(HOOK_DEVICE, device),
+            ];
+            let mut batch = vec![create(
+                libc::NFT_MSG_NEWCHAIN,
+                0,
+                &[string(nfta::CHAIN_NAME, &chain), nested(nfta::CHAIN_HOOK, &hook.concat())],
+            )];
+            batch.extend(patterns.iter().map(|pattern| {
+                let expressions = nested(nfta::RULE_EXPRESSIONS, &[ethertype.clone(), select(pattern)].concat());
+                create(libc::NFT_MSG_NEWRULE, NLM_F_APPEND, &[string(nfta::RULE_CHAIN, &chain), expressions])
+            }));
+            owner.send_batch(&batch.concat())?;
+            // An interface that has gone must not keep the others from being traced.
+            batch.iter().for_each(|_| drop(owner.next()));
+        }
+        self.ingress.push(owner);
+        Ok(())
     }
 
     /// Returns the next events, or none after `timeout`. Fails with `ENOBUFS` if events were lost.
@@ -186,12 +242,31 @@ impl PacketTracer {
     }
 }
 
-fn batch(table: &str, family: Family, patterns: &[PacketPattern]) -> Vec<Vec<u8>> {
-    let header = [if family == Family::V4 { TableFamily::Ip } else { TableFamily::Ip6 } as u8, 0, 0, 0];
-    let create = |message: i32, flags: u16, attributes: &[Vec<u8>]| {
+/// The interfaces of an ingress chain, unless the name of its table starts with `own`.
+pub(super) fn ingress_devices(chain: &Message<'_>, own: &str) -> Option<Vec<String>> {
+    let hook = chain.attribute(nfta::CHAIN_HOOK)?;
+    let ingress = if chain.family()? == TableFamily::Netdev as u8 { libc::NF_NETDEV_INGRESS } else { INET_INGRESS };
+    if find(&hook, nfta::HOOK_NUMBER)? != ingress.to_be_bytes()
+        || chain.attribute(TABLE_NAME)?.starts_with(own.as_bytes())
+    {
+        return None;
+    }
+    let list = find(&hook, HOOK_DEVICES).unwrap_or_default();
+    let listed = NlasIterator::new(list.as_slice()).map_while(|device| Some(device.ok()?.value().to_vec()));
+    Some(listed.chain(find(&hook, HOOK_DEVICE)).map(|name| String::from_utf8_lossy(text(&name)).into_owned()).collect())
+}
+
+/// Encodes the requests that create a table and its contents.
+fn creator(family: TableFamily, table: &str) -> impl Fn(i32, u16, &[Vec<u8>]) -> Vec<u8> {
+    let header = [family as u8, 0, 0, 0];
+    move |message: i32, flags: u16, attributes: &[Vec<u8>]| {
         let attributes = [string(TABLE_NAME, table), attributes.concat()].concat();
         request(Subsystem::Firewall.message(message as u16), header, NLM_F_CREATE | NLM_F_ACK | flags, &attributes)
-    };
+    }
+}
+
+fn batch(table: &str, family: Family, patterns: &[PacketPattern]) -> Vec<Vec<u8>> {
+    let create = creator(if family == Family::V4 { TableFamily::Ip } else { TableFamily::Ip6 }, table);
     let mut batch =
         vec![create(libc::NFT_MSG_NEWTABLE, NLM_F_EXCL, &[attribute(TABLE_FLAGS, &TABLE_OWNER.to_be_bytes())])];
     for checkpoint in Checkpoint::all() {
@@ -250,7 +325,7 @@ fn event(message: &Message<'_>, own: &str) -> Option<TraceEvent> {
             true => field(key::POLICY)?,
             false => integer(find(&message.attribute(key::VERDICT)?, nfta::VERDICT_CODE)?)?,
         };
-        let families = [TableFamily::Inet, TableFamily::Ip, TableFamily::Ip6];
+        let families = [TableFamily::Inet, TableFamily::Ip, TableFamily::Ip6, TableFamily::Netdev];
         let handle = message.attribute(key::RULE_HANDLE).filter(|_| !is_policy);
         TraceRecord::Rule {
             family: families.into_iter().find(|family| message.family() == Some(*family as u8)),

@@ -1,6 +1,6 @@
 //! Netlink messages and firewall listings.
 
-use meshwork_sys::netlink::decoders::{answers, counters as listed, notices, packets};
+use meshwork_sys::netlink::decoders::{answers, counters as listed, drop_evidence, notices, packets};
 
 /// A recorded netlink dump with most kinds of devices, routes and nexthops.
 const RECORDED: &[u8] = include_bytes!("../../../../crates/sys/tests/data/listings.bin");
@@ -74,11 +74,13 @@ pub(super) fn host_firewall_seeds() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn trace(bytes: &[u8]) {
+    assert!(drop_evidence(bytes) <= bytes.len(), "an entry is not empty");
     let has_probe = meshwork_router::replay_trace_events(bytes);
     assert!(!has_probe || bytes.len() > 40, "a probe has an IP and a TCP header");
 }
 
-/// A TCP SYN is selected, and then dropped by another table.
+/// A TCP SYN is selected, and then dropped by another table. The other seeds are a qdisc, an IPsec policy, an ingress
+/// chain and an IPsec counter.
 pub(super) fn trace_seeds() -> Vec<Vec<u8>> {
     let attribute = |kind: u16, value: &[u8]| {
         let mut bytes = [&(4 + value.len() as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
@@ -97,5 +99,15 @@ pub(super) fn trace_seeds() -> Vec<Vec<u8>> {
     };
     let seed = [event(b"own\0"), event(b"host\0")].concat();
     assert!(meshwork_router::replay_trace_events(&seed), "the seed is valid");
-    vec![seed]
+    let message =
+        |parts: &[&[u8]]| [&(16 + parts.concat().len() as u32).to_ne_bytes()[..], &[0; 12], &parts.concat()].concat();
+    let hook = [attribute(1, &[0; 4]), attribute(4, &attribute(1, b"eth0\0"))].concat();
+    let evidence = [
+        message(&[&[0xff; 20], &attribute(1, b"tbf\0"), &attribute(7, &attribute(3, &[1; 20]))]),
+        message(&[&[0; 40], &2_u16.to_ne_bytes(), &[0; 126], &attribute(5, &[0; 64])]),
+        message(&[&[5, 0, 0, 0], &attribute(1, b"host\0"), &attribute(4, &hook)]),
+        b"XfrmInPolBlock \t7\n".to_vec(),
+    ];
+    assert!(evidence.iter().all(|seed| drop_evidence(seed) == 1), "the seeds are valid");
+    [seed].into_iter().chain(evidence).collect()
 }
