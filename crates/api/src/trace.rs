@@ -237,6 +237,14 @@ pub enum TraceCause {
     NodeUnreachable,
     /// Some packets get through, but many are lost.
     PacketLoss = 27,
+    /// A tc filter or a qdisc dropped the packet, or still holds it.
+    TrafficControl = 28,
+    /// An IPsec policy dropped the packet.
+    Ipsec = 29,
+    /// A NAT rule of other software sent the packet elsewhere.
+    Nat = 30,
+    /// The packet was lost on a node, and nothing shows why.
+    Unknown = 31,
     /// Any other reason.
     // Serde needs this variant last, and its number is released.
     #[serde(other)]

@@ -7,6 +7,9 @@ use crate::datapath::kernel::iptables_save::{SavedRule, SavedTable};
 /// The tables in which iptables allows `DROP`.
 pub(super) const TABLES: [&str; 4] = ["filter", "mangle", "raw", "security"];
 
+/// The table that translates addresses. It cannot drop, so in its model a drop stands for destination NAT.
+pub(super) const NAT: &str = "nat";
+
 /// Match extensions that test nothing apart from their options.
 const PLAIN_EXTENSIONS: [&str; 7] = ["conntrack", "icmp", "icmp6", "multiport", "state", "tcp", "udp"];
 
@@ -36,6 +39,7 @@ fn rule(text: &str, table: &SavedTable<'_>) -> Option<Rule> {
     let verdict = match saved.target {
         chain if saved.is_goto => Verdict::Goto(chain),
         chain if table.policies().contains_key(chain.as_str()) => Verdict::Jump(chain),
+        name if ["DNAT", "REDIRECT", "NETMAP"].contains(&name.as_str()) => Verdict::Drop,
         name => target(&name)?,
     };
     let (mut words, mut conditions) = (saved.matches.iter().map(String::as_str).peekable(), Vec::new());

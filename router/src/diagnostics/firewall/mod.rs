@@ -45,15 +45,15 @@ impl Firewall {
             }
             firewall.tables.push(table);
         }
-        firewall.read_legacy();
+        firewall.read_legacy(&iptables::TABLES);
         firewall
     }
 
-    fn read_legacy(&mut self) {
+    fn read_legacy(&mut self, wanted: &[&str]) {
         for family in [Family::Ip, Family::Ip6] {
             // Listing a legacy table that is not in use would create it.
             let names = fs::read_to_string(format!("/proc/net/{}_tables_names", family.name())).unwrap_or_default();
-            for name in names.lines().filter(|name| iptables::TABLES.contains(name)) {
+            for name in names.lines().filter(|name| wanted.contains(name)) {
                 let mut table = Table::new(Backend::IptablesLegacy, family, name);
                 let save = format!("{}tables-legacy-save", family.name());
                 iptables::parse(&self.list(&[&save, "-t", name]), &mut table);

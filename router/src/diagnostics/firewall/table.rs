@@ -28,6 +28,7 @@ pub(super) enum Family {
     Ip,
     Ip6,
     Inet,
+    Netdev,
 }
 
 impl Family {
@@ -36,6 +37,7 @@ impl Family {
             Self::Ip => "ip",
             Self::Ip6 => "ip6",
             Self::Inet => "inet",
+            Self::Netdev => "netdev",
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Names the rule that dropped a traced packet, and a command that lets this packet pass.
 
+use std::net::SocketAddr;
+
 use meshwork_sys::netlink::TableFamily;
 
 use super::table::{Backend, Family, Table, Truth, is_plain};
@@ -34,10 +36,12 @@ impl Culprit {
         let family = match family {
             TableFamily::Ip => Family::Ip,
             TableFamily::Ip6 => Family::Ip6,
+            TableFamily::Netdev => Family::Netdev,
             _ => Family::Inet,
         };
         let list = |command: &[&str]| (is_plain(table) && is_plain(chain)).then(|| run(command).ok()).flatten();
-        let may_be_iptables = family != Family::Inet && iptables::TABLES.contains(&table);
+        let may_be_iptables =
+            matches!(family, Family::Ip | Family::Ip6) && (iptables::TABLES.contains(&table) || table == iptables::NAT);
         let saved =
             may_be_iptables.then(|| list(&[&format!("{}tables-nft-save", family.name()), "-t", table])).flatten();
         let saved = SavedTable::parse(saved.as_deref().unwrap_or_default());
@@ -58,8 +62,19 @@ impl Culprit {
     /// iptables-legacy reports no trace events, so its rules are evaluated for a packet that is known to be lost.
     pub(crate) fn in_legacy_tables(transit: &Transit) -> Option<Self> {
         let mut firewall = Firewall::default();
-        firewall.read_legacy();
+        firewall.read_legacy(&iptables::TABLES);
         Self::among(&firewall.tables, transit)
+    }
+
+    /// The iptables-legacy rule that changed a packet's destination to `new`. A rule with matches that were not
+    /// understood counts only if it names that address.
+    pub(crate) fn in_legacy_nat(transit: &Transit, new: SocketAddr) -> Option<Self> {
+        let mut firewall = Firewall::default();
+        firewall.read_legacy(&[iptables::NAT]);
+        let targets = [new.to_string(), new.ip().to_string()];
+        Self::among(&firewall.tables, transit).filter(|found| {
+            found.is_certain || found.rule.split(' ').any(|word| targets.iter().any(|target| target == word))
+        })
     }
 
     pub(super) fn among(tables: &[Table], transit: &Transit) -> Option<Self> {

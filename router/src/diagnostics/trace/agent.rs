@@ -1,6 +1,7 @@
 //! Serves a coordinator's requests, and owns this node's trace sessions.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,8 @@ use meshwork_wire::PeerId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use super::flow::{CLIENT_PORTS, Flow};
+use super::flow::{CLIENT_PORTS, Flow, Header, Kind};
+use super::ipsec::IpsecDrops;
 use super::protocol::{
     Close, DescribeAnnouncement, DescribePath, DescribeRoute, MeasureLoss, Observe, OpenOutside, OpenSource, OpenWatch,
     PathFacts, Resolve, RouteFacts, SessionId, Source,
@@ -296,9 +298,25 @@ fn outside_sender(client: IpAddr, mtu: u32) -> meshwork_sys::Result<Sender> {
 /// Connecting a UDP socket selects the source address without sending anything.
 fn host_sender(server: SocketAddr, mtu: u32) -> Sender {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let ipsec = IpsecDrops::read();
     match UdpSocket::bind((any, 0)).and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr())) {
         Ok(client) => Ok((client.ip(), Injector::from_host(), mtu)),
+        Err(error)
+            if error.kind() == ErrorKind::PermissionDenied
+                && let Some(source) = routed_source(server) =>
+        {
+            let header = Header { kind: Kind::Datagram, source: (source, 0).into(), destination: server, ttl: 0 };
+            Err(ipsec.explain("out", header).unwrap_or_else(|| {
+                let remedy = "see `ip xfrm policy` and `bpftool cgroup tree` on that node";
+                fault::unknown(TraceStage::Source, &format!("in the node's socket: {error}"), remedy)
+            }))
+        }
         Err(error) => Err(TraceStep::ok(TraceStage::Route, "", format!("no usable route to {}: {error}", server.ip()))
             .failed(TraceCause::NoRoute, format!("see `ip route get {}` and `ip rule` on that node", server.ip()))),
     }
+}
+
+/// The source address of the route to `server`, which IPsec policies do not affect.
+fn routed_source(server: SocketAddr) -> Option<IpAddr> {
+    Netlink::connect().ok()?.next_hop(server.ip(), server.port()).ok()??.source
 }

@@ -390,6 +390,7 @@ impl Trace<'_> {
             source,
             at_source,
             service,
+            is_for_pod: self.directory.holder(server.ip()).is_some_and(|holder| holder.namespace.is_some()),
             target: None,
             at_target: None,
             is_watched: false,

@@ -4,7 +4,7 @@ use meshwork_api::trace::{PacketVerdicts, TraceCause as Cause, TraceStage as Sta
 use meshwork_sys::netlink::{Checkpoint, Hook};
 
 use super::flow::Kind;
-use super::journey::{DroppingRule, Journey};
+use super::journey::{Journey, TracedRule};
 use super::kube_proxy;
 use super::protocol::End;
 use crate::datapath::kernel::{POLICY_TABLE, announced, guard, is_pod_link, isolation, services};
@@ -28,6 +28,10 @@ pub(super) struct Circumstances {
     pub(super) forwarding_off: Option<String>,
     /// Whether kube-proxy serves the destination address with IPVS.
     pub(super) is_ipvs_address: bool,
+    /// Whether a route lookup for the packet fails.
+    pub(super) lacks_route: bool,
+    /// The drop by an IPsec policy.
+    pub(super) ipsec: Option<Step>,
     pub(super) culprit: Option<Culprit>,
     pub(super) policy: Option<PacketVerdicts>,
     /// What the node sent back.
@@ -47,9 +51,14 @@ pub(super) fn end(journey: &Journey, known: Circumstances) -> End {
                 name => End::Outside(name),
             };
         }
-        (None, Checkpoint::After(_), _) => by_routing(journey, known),
+        (None, Checkpoint::After(hook), _) => by_routing(journey, hook, known),
         (None, Checkpoint::Before(hook), _) => outside_nftables(journey, hook, known),
     })
+}
+
+/// A loss whose place is all that is known.
+pub(super) fn unknown(stage: Stage, place: &str, remedy: impl Into<String>) -> Step {
+    Step::ok(stage, "", format!("lost {place}; the cause is unknown")).failed(Cause::Unknown, remedy)
 }
 
 pub(super) fn link_down(stage: Stage, link: &str) -> Step {
@@ -57,7 +66,7 @@ pub(super) fn link_down(stage: Stage, link: &str) -> Step {
         .failed(Cause::PodLinkDown, "set the interface up inside the pod and restore its routes, or restart the pod")
 }
 
-fn by_rule(journey: &Journey, rule: &DroppingRule, known: Circumstances) -> Step {
+fn by_rule(journey: &Journey, rule: &TracedRule, known: Circumstances) -> Step {
     let (table, chain, text) =
         (rule.table.as_str(), rule.chain.as_str(), known.culprit.as_ref().map(|found| &found.rule));
     let address = journey.first.destination.ip();
@@ -141,7 +150,9 @@ fn outside_nftables(journey: &Journey, hook: Hook, known: Circumstances) -> Step
         let (chain, _) = culprit.rule.strip_prefix("-A ")?.split_once(' ')?;
         kube_proxy::explain("", chain, &culprit.rule, address)
     });
-    by_kube_proxy.unwrap_or_else(|| by_other_firewall(hook.name(), known.culprit))
+    by_kube_proxy
+        .or(known.ipsec.filter(|_| !is_certain))
+        .unwrap_or_else(|| by_other_firewall(hook.name(), known.culprit))
 }
 
 fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>) -> Step {
@@ -163,8 +174,9 @@ fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>) -> Step {
 
 fn by_other_firewall(place: &str, culprit: Option<Culprit>) -> Step {
     let Some(Culprit { chain, rule, is_certain, command }) = culprit else {
-        return Step::ok(Stage::Firewall, "", format!("lost in {place}, but no firewall rule was found")).failed(
-            Cause::Firewall,
+        return unknown(
+            Stage::Firewall,
+            &format!("in {place}, where no dropping rule was found"),
             "check for a full conntrack table, NFQUEUE, eBPF programs and IPVS without endpoints",
         );
     };
@@ -179,14 +191,23 @@ fn by_other_firewall(place: &str, culprit: Option<Culprit>) -> Step {
     )
 }
 
-fn by_routing(journey: &Journey, known: Circumstances) -> Step {
+fn by_routing(journey: &Journey, hook: Hook, known: Circumstances) -> Step {
     let (from, to, input) = (journey.last.source.ip(), journey.last.destination.ip(), &known.input);
     let step = |detail: String| Step::ok(Stage::Route, "", detail);
-    match (known.response, known.forwarding_off) {
+    let is_refused = known.lacks_route
+        || known.ipsec.is_none() && matches!(known.response, Some(Kind::Unreachable | Kind::Prohibited));
+    match (known.response, known.forwarding_off.filter(|_| hook == Hook::Prerouting)) {
         (Some(Kind::TooBig { mtu }), _) => step(format!("the packet exceeds the MTU of {mtu} on the route to {to}"))
             .failed(Cause::TooBig, format!("send at most {mtu} bytes")),
         (_, Some(sysctl)) => step("IP forwarding is disabled".to_owned())
             .failed(Cause::ForwardingDisabled, format!("set {sysctl} to 1, and stop whatever resets it")),
+        _ if !is_refused => known.ipsec.unwrap_or_else(|| {
+            unknown(
+                Stage::Route,
+                &format!("after {}", hook.name()),
+                "see `ip rule`, `ip xfrm policy` and `nstat` on that node",
+            )
+        }),
         _ => step(format!("no usable route to {to}: it is missing or blocked, or {from} fails the reverse-path check"))
             .failed(
                 Cause::NoRoute,
@@ -214,7 +235,8 @@ mod tests {
     #[test]
     fn a_packet_that_is_lost_in_routing_is_explained_by_the_circumstances() {
         let (lost, none) = (journey(Checkpoint::After(Hook::Prerouting)), Circumstances::default);
-        assert_eq!(cause(&lost, none()), Some(Cause::NoRoute));
+        assert_eq!(cause(&lost, none()), Some(Cause::Unknown));
+        assert_eq!(cause(&lost, Circumstances { lacks_route: true, ..none() }), Some(Cause::NoRoute));
         let off = Circumstances { forwarding_off: Some("net.ipv4.ip_forward".into()), ..none() };
         assert_eq!(cause(&lost, off), Some(Cause::ForwardingDisabled));
         assert_eq!(
@@ -231,8 +253,8 @@ mod tests {
         let refused =
             |is_ipvs_address| Circumstances { is_ipvs_address, response: Some(Kind::PortUnreachable), ..none() };
         assert_eq!(cause(&lost, refused(true)), Some(Cause::NoEndpoints));
-        assert_eq!(cause(&lost, refused(false)), Some(Cause::Firewall));
-        assert_eq!(cause(&lost, Circumstances { is_ipvs_address: true, ..none() }), Some(Cause::Firewall));
+        assert_eq!(cause(&lost, refused(false)), Some(Cause::Unknown));
+        assert_eq!(cause(&lost, Circumstances { is_ipvs_address: true, ..none() }), Some(Cause::Unknown));
         for (chain, expected, has_command) in [
             ("KUBE-SERVICES", Cause::NoEndpoints, false),
             ("KUBE-FORWARD", Cause::Firewall, false),
@@ -261,7 +283,7 @@ mod tests {
         ] {
             let mut journey = journey(Checkpoint::Before(Hook::Forward));
             let family = TableFamily::Inet;
-            journey.dropped_by = Some(DroppingRule { family, table: table.into(), chain: chain.into(), handle: None });
+            journey.dropped_by = Some(TracedRule { family, table: table.into(), chain: chain.into(), handle: None });
             let culprit = Some(Culprit { chain: chain.into(), rule: text.into(), is_certain: true, command: None });
             assert_eq!(
                 cause(&journey, Circumstances { culprit, ..Circumstances::default() }),
@@ -283,7 +305,7 @@ mod tests {
         ] {
             let mut journey = journey(Checkpoint::Before(Hook::Forward));
             let (family, table) = (TableFamily::Inet, guard::TABLE_NAME.to_owned());
-            journey.dropped_by = Some(DroppingRule { family, table, chain: chain.into(), handle: Some(7) });
+            journey.dropped_by = Some(TracedRule { family, table, chain: chain.into(), handle: Some(7) });
             let rule = format!("{matches} counter name \"outside_source\" drop{comment} (handle 7)");
             let culprit = Some(Culprit { chain: chain.into(), rule, is_certain: true, command: None });
             let known = Circumstances { culprit, ..Circumstances::default() };

@@ -210,6 +210,36 @@ impl Header {
         Some(Self { kind, source: (source, from).into(), destination: (destination, to).into(), ttl })
     }
 
+    /// The protocol number and both ends as routing and IPsec see them: the ports of ICMP are its type and code. The
+    /// code of an error is not kept, and given as 0.
+    pub(super) fn selector(&self) -> (u8, SocketAddr, SocketAddr) {
+        let (v4, v6) = match self.kind {
+            Kind::Syn | Kind::SynAck | Kind::Reset => return (TCP, self.source, self.destination),
+            Kind::Datagram => return (UDP, self.source, self.destination),
+            Kind::EchoRequest => (8, 128),
+            Kind::EchoReply => (0, 129),
+            Kind::TooBig { .. } => (3, 2),
+            Kind::PortUnreachable | Kind::Prohibited | Kind::Unreachable => (3, 1),
+        };
+        let (protocol, kind) = if self.source.is_ipv4() { (ICMP4, v4) } else { (ICMP6, v6) };
+        (protocol, (self.source.ip(), kind).into(), (self.destination.ip(), 0).into())
+    }
+
+    /// The reply that this request calls for. A datagram needs none.
+    pub(super) const fn answer(&self) -> Option<Self> {
+        let kind = match self.kind {
+            Kind::Syn => Kind::SynAck,
+            Kind::EchoRequest => Kind::EchoReply,
+            _ => return None,
+        };
+        Some(Self { kind, source: self.destination, destination: self.source, ttl: self.ttl })
+    }
+
+    /// Whether the destination has changed. Source NAT may change an echo identifier, which therefore does not count.
+    pub(super) fn is_redirected_from(&self, earlier: &Self) -> bool {
+        self.selector().2 != earlier.selector().2
+    }
+
     pub(super) fn is_request_of(&self, flow: &Flow) -> bool {
         matches!(self.kind, Kind::Syn | Kind::Datagram | Kind::EchoRequest) && self.source == flow.client
     }

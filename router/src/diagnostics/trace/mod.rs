@@ -7,6 +7,7 @@
 //! - [`flow`]: the probe packet, and the patterns that select it and its replies (sans-I/O)
 //! - [`journey`]: kernel events, reduced to one packet's path through one node (sans-I/O)
 //! - [`session`], [`fault`], [`kube_proxy`]: one node's tracer, and why that node dropped a packet
+//! - [`tc`], [`ipsec`], [`nat`]: evidence for causes other than a dropping rule
 //! - [`outside`]: probes in the name of a machine outside the mesh
 //! - [`timing`]: the time limit, and how a slow path extends it
 //! - [`verdict`]: the steps of the report (sans-I/O)
@@ -16,12 +17,15 @@ mod coordinator;
 mod directory;
 mod fault;
 mod flow;
+mod ipsec;
 mod journey;
 mod kube_proxy;
 mod lookup;
+mod nat;
 mod outside;
 mod protocol;
 mod session;
+mod tc;
 mod timing;
 mod verdict;
 

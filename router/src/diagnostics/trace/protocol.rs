@@ -141,6 +141,15 @@ pub(super) struct Observation {
     pub(super) reply: Option<Leg>,
     /// For the request; `None` if it met no policy rules or `mesh-npc` did not answer.
     pub(super) policy: Option<PacketVerdicts>,
+    /// Why a packet seems to have been lost ahead of its leg or behind it. This holds only if nobody saw it later,
+    /// because it may also have been delayed or redirected.
+    #[serde(default)]
+    pub(super) lost_request: Option<TraceStep>,
+    #[serde(default)]
+    pub(super) lost_reply: Option<TraceStep>,
+    /// The rule of other software that changed the request's destination.
+    #[serde(default)]
+    pub(super) translation: Option<TraceStep>,
 }
 
 /// What one node did with one packet.
@@ -261,6 +270,9 @@ impl Remedies for Option<Loss> {
 
 impl Remedies for Observation {
     fn attribute(&mut self, author: &Author) {
+        for step in [&mut self.lost_request, &mut self.lost_reply, &mut self.translation].into_iter().flatten() {
+            step.attribute(author);
+        }
         for leg in self.request.iter_mut().chain(&mut self.reply) {
             if let End::Dropped(step) = &mut leg.end {
                 step.attribute(author);

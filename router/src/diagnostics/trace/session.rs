@@ -1,5 +1,7 @@
 //! One node's part in one probe: the kernel tracer, and on the source node the injector. All calls block.
 
+mod causes;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -8,12 +10,14 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use meshwork_api::trace::PacketVerdicts;
 use meshwork_sys::inject::Injector;
-use meshwork_sys::netlink::{Checkpoint, Family, Link, Netlink, PacketTracer};
+use meshwork_sys::netlink::{Checkpoint, Family, Link, Netlink, PacketPattern, PacketTracer, Qdisc, qdiscs};
+use meshwork_sys::packet::HeaderCapture;
 use meshwork_sys::{Error, Result, sysctl};
 
 use super::fault::{self, Circumstances};
-use super::flow::{Flow, Kind};
-use super::journey::{Journey, Recorder, echo_reply};
+use super::flow::{Flow, Header, Kind};
+use super::ipsec::IpsecDrops;
+use super::journey::{Journey, Recorder, TABLE_NAME, echo_reply};
 use super::protocol::{End, Leg, Observation, Probe};
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::diagnostics::firewall::{Culprit, Hook, Interface, Transit};
@@ -22,13 +26,15 @@ use crate::diagnostics::packet::{Packet, Phase, Protocol};
 use crate::policy::client::{ControllerClient, wait_for};
 use crate::service_proxy::kube_proxy::IPVS_LINK;
 
-const TABLE_NAME: &str = "meshwork-trace";
 const TTL: u8 = 64;
 const LOOPBACK_INDEX: u32 = 1;
 const POLICY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time for reading events that are already queued, which other software's traces could otherwise prolong.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How often the capture is read while a reply is in a qdisc, whose end no trace event announces.
+const CAPTURE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a session needs to know about its node.
 pub(super) struct Surroundings {
@@ -42,6 +48,11 @@ pub(super) struct Surroundings {
 pub(super) struct Session {
     flow: Flow,
     tracer: PacketTracer,
+    /// `None` without packet sockets.
+    capture: Option<HeaderCapture>,
+    /// The counters at the start.
+    qdiscs: Vec<Qdisc>,
+    ipsec: IpsecDrops,
     recorder: Recorder,
     injector: Option<Injector>,
     surroundings: Surroundings,
@@ -49,9 +60,14 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn start(flow: Flow, injector: Option<Injector>, surroundings: Surroundings) -> Result<Self> {
-        let tracer = PacketTracer::start(TABLE_NAME, Family::of(flow.client.ip()), &flow.patterns())?;
+        let (family, patterns) = (Family::of(flow.client.ip()), flow.patterns());
+        let (qdiscs, ipsec) = (qdiscs().unwrap_or_default(), IpsecDrops::read());
+        let mut tracer = PacketTracer::start(TABLE_NAME, family, &patterns)?;
+        select_on_ingress(&mut tracer, family, &patterns);
+        let capture = HeaderCapture::open(family, &patterns);
+        let capture = capture.inspect_err(|error| tracing::debug!(%error, "tracing without a packet capture")).ok();
         // A scout that was delayed arrives with a TTL of 1.
-        Ok(Self { flow, tracer, recorder: Recorder::new(flow, 2), injector, surroundings })
+        Ok(Self { flow, tracer, capture, qdiscs, ipsec, recorder: Recorder::new(flow, 2), injector, surroundings })
     }
 
     pub(super) fn observe(&mut self, probe: Option<Probe>, wait: Duration) -> Result<Observation> {
@@ -61,17 +77,29 @@ impl Session {
         }
         let (deadline, is_scout) = (Instant::now() + wait, probe.is_some_and(|probe| probe.is_scout));
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
-            if self.recorder.is_complete(!is_scout || self.stays_here()) {
-                break;
-            }
-            self.tracer.events(remaining)?.iter().for_each(|event| self.recorder.record(event));
+            self.read_capture();
+            let timeout = match self.recorder.is_complete(!is_scout || self.stays_here()) {
+                true if self.is_unsent(Phase::Reply) => remaining.min(CAPTURE_INTERVAL),
+                true => break,
+                false => remaining,
+            };
+            self.tracer.events(timeout)?.iter().for_each(|event| self.recorder.record(event));
         }
         self.drain()?;
+        if let Some(patterns) = self.recorder.adopt_masquerade() {
+            select_on_ingress(&mut self.tracer, Family::of(self.flow.client.ip()), &patterns);
+            self.capture.take_if(|capture| capture.select(&[self.flow.patterns(), patterns].concat()).is_err());
+        }
         let links = Netlink::connect()?.links()?;
         let (request, reply) = (self.recorder.request(), self.recorder.reply());
         let policy = request.filter(|request| request.met_policy).and_then(|request| self.policy(request));
         let response = reply.map(|reply| reply.first.kind);
+        // A scout that leaves is followed by a probe, whose findings replace its own.
+        let is_final = !is_scout || self.stays_here() || !request.is_some_and(Journey::has_passed);
         Ok(Observation {
+            lost_request: is_final.then(|| self.lost_request(&links)).flatten(),
+            lost_reply: self.lost_reply(&links),
+            translation: is_final.then(|| self.translation(&links)).flatten(),
             request: request.map(|request| self.leg(request, Phase::Request, &links, policy.clone(), response)),
             reply: reply.map(|reply| self.leg(reply, Phase::Reply, &links, None, None)),
             policy,
@@ -86,7 +114,20 @@ impl Session {
                 break;
             }
         }
+        self.read_capture();
         Ok(())
+    }
+
+    fn read_capture(&mut self) {
+        let (deadline, Some(capture)) = (Instant::now() + DRAIN_TIMEOUT, &self.capture) else { return };
+        while let Ok(packet) = capture.receive() {
+            if let Some(header) = Header::parse(&packet.network, &packet.transport) {
+                self.recorder.record_capture(&header, packet.interface, packet.is_outgoing);
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
     }
 
     fn send_probe(&mut self, Probe { size, is_scout, is_reverse_query }: Probe) -> Result<()> {
@@ -96,7 +137,7 @@ impl Session {
         let ttl = if is_scout { 1 + u8::from(is_forwarded) } else { TTL };
         let packet = if is_reverse_query { self.flow.encode_reverse_query(ttl) } else { self.flow.encode(ttl, size) };
         let packet = packet.ok_or_else(|| invalid("the address families differ"))?;
-        self.recorder = Recorder::new(self.flow, 0);
+        self.recorder.restart();
         injector.send(&packet, self.flow.server.ip())
     }
 
@@ -122,8 +163,7 @@ impl Session {
         policy: Option<PacketVerdicts>,
         response: Option<Kind>,
     ) -> Leg {
-        let name = |index| links.iter().find(|link| Some(link.index) == index).map(|link| link.name.clone());
-        let (input, output) = (name(journey.input).unwrap_or_default(), name(journey.output).unwrap_or_default());
+        let (input, output) = (link_name(links, journey.input), link_name(links, journey.output));
         let (source, destination) = (journey.last.source, journey.last.destination);
         let protocol = match journey.last.kind {
             Kind::Syn | Kind::SynAck | Kind::Reset => Protocol::Tcp,
@@ -147,8 +187,19 @@ impl Session {
         };
         let forwarding_off = sysctl::read(&sysctl).is_ok_and(|value| value == "0").then_some(sysctl);
         let is_ipvs_address = !journey.has_ended() && is_ipvs_address(links, destination.ip());
-        let known =
-            Circumstances { input, output, dead_link, forwarding_off, is_ipvs_address, culprit, policy, response };
+        let (lacks_route, ipsec) = (causes::lacks_route(journey), self.dropping_policy(journey));
+        let known = Circumstances {
+            input,
+            output,
+            dead_link,
+            forwarding_off,
+            is_ipvs_address,
+            lacks_route,
+            ipsec,
+            culprit,
+            policy,
+            response,
+        };
         let is_native = self.surroundings.native.iter().any(|prefix| prefix.contains(&destination.ip()));
         let end = match fault::end(journey, known) {
             End::Outside(interface) if is_native => End::Mesh(interface),
@@ -172,6 +223,18 @@ impl Echo for Session {
     fn receive(&mut self, timeout: Duration) -> Result<Option<u16>> {
         Ok(self.tracer.events(timeout)?.iter().find_map(|event| echo_reply(&self.flow, event)))
     }
+}
+
+/// If this fails, a drop in an ingress chain is still located, with an unknown cause.
+fn select_on_ingress(tracer: &mut PacketTracer, family: Family, patterns: &[PacketPattern]) {
+    if let Err(error) = tracer.select_on_ingress(TABLE_NAME, family, patterns) {
+        tracing::debug!(%error, "tracing without ingress chains");
+    }
+}
+
+/// Empty for none.
+fn link_name(links: &[Link], index: Option<u32>) -> String {
+    links.iter().find(|link| Some(link.index) == index).map(|link| link.name.clone()).unwrap_or_default()
 }
 
 fn is_ipvs_address(links: &[Link], address: IpAddr) -> bool {

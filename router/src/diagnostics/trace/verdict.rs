@@ -10,6 +10,7 @@ use super::directory::Endpoint;
 use super::flow::{Flow, Kind};
 use super::kube_proxy::{NO_READY_ENDPOINT, ON_THIS_NODE};
 use super::protocol::{End, Leg, Observation, PathFacts, RouteFacts};
+use super::{fault, nat};
 use crate::datapath::kernel::{TUN_NAME, is_ours};
 use crate::diagnostics::packet::Protocol;
 use crate::rpc::RpcError;
@@ -24,6 +25,8 @@ pub(super) struct Evidence {
     pub(super) at_source: Observation,
     /// The exported or proxied Service that the probe was addressed to.
     pub(super) service: Option<String>,
+    /// Whether a pod has the destination address before translation.
+    pub(super) is_for_pod: bool,
     /// Who has the destination address after translation.
     pub(super) target: Option<Endpoint>,
     /// `None` unless the probe left for the target's node.
@@ -51,18 +54,38 @@ impl Evidence {
     pub(super) fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         let last = self.walk(&mut steps).unwrap_or_else(|last| *last);
-        steps.push(last);
+        match nat::finding(self, &last) {
+            Some(step) if has_failed(&step) => steps.push(step),
+            warning => steps.extend(warning.into_iter().chain([last])),
+        }
         steps
     }
 
     pub(super) fn last_step(&self) -> Step {
+        let last = self.outcome();
+        nat::finding(self, &last).filter(has_failed).unwrap_or(last)
+    }
+
+    /// What became of the probe, wherever NAT sent it.
+    fn outcome(&self) -> Step {
         self.walk(&mut Vec::new()).unwrap_or_else(|last| *last)
+    }
+
+    pub(super) fn seen_at_target(&self) -> Option<&Observation> {
+        self.at_target.as_ref()?.as_ref().ok()
+    }
+
+    /// Whether a reply came as far as the source node.
+    const fn is_answered(&self) -> bool {
+        self.at_source.reply.is_some() || self.at_source.lost_reply.is_some()
     }
 
     /// Whether the result rests on a packet that did not come, so that another probe may change it.
     pub(super) fn may_be_loss(&self) -> bool {
-        let last = self.last_step();
-        matches!(last.cause, Some(Cause::PathDown | Cause::NoReply | Cause::UnknownAddress))
+        matches!(
+            self.outcome().cause,
+            Some(Cause::PathDown | Cause::NoReply | Cause::UnknownAddress | Cause::TrafficControl)
+        )
     }
 
     /// The destination after translation.
@@ -80,7 +103,7 @@ impl Evidence {
 
     /// The new destination, if the target's node translated it, as it does for a node port.
     fn translated_at_target(&self) -> Option<SocketAddr> {
-        let destination = self.at_target.as_ref()?.as_ref().ok()?.request.as_ref()?.last.destination;
+        let destination = self.seen_at_target()?.request.as_ref()?.last.destination;
         (self.flow.show(destination) != self.flow.show(self.backend())).then_some(destination)
     }
 
@@ -96,16 +119,21 @@ impl Evidence {
         let (arrival, node) = match (&request.end, &self.at_target) {
             (End::Pod(_) | End::Host, _) => (&self.at_source, self.source_node()),
             (_, Some(Ok(observation))) if observation.request.is_some() => (observation, self.target_node()),
-            _ => return self.unobserved(request, steps),
+            _ => {
+                self.cross_interfaces(request, steps)?;
+                return self.unobserved(request, steps);
+            }
         };
         let is_remote = !matches!(request.end, End::Pod(_) | End::Host);
         if is_remote {
             steps.push(self.path_step(request));
         }
         self.deliver(arrival, node, steps)?;
+        kept_reply(&self.at_source, self.source_node())?;
         if let Some(reply) = self.at_source.reply.as_ref() {
             return self.judge_reply(reply, node);
         }
+        kept_reply(arrival, node)?;
         let Some(reply) = arrival.reply.as_ref() else { return Ok(self.silence(node)) };
         passed(reply, node, true)?;
         let detail =
@@ -113,11 +141,28 @@ impl Evidence {
         Ok(Step::ok(Stage::Reply, node, detail).failed(Cause::PathDown, format!("see `meshctl paths` on {node}")))
     }
 
+    /// Fails with the last interface that a packet reached, if no firewall saw the request arrive.
+    fn cross_interfaces(&self, request: &Leg, steps: &mut Vec<Step>) -> Result<(), Last> {
+        if self.is_answered() {
+            return kept_reply(&self.at_source, self.source_node());
+        }
+        match self.seen_at_target() {
+            Some(seen) if seen.lost_request.is_some() => {
+                steps.push(self.path_step(request));
+                kept_request(seen, self.target_node())
+            }
+            // IPsec may have delivered it.
+            None if self.at_source.lost_request.as_ref().is_some_and(|step| step.cause == Some(Cause::Ipsec)) => Ok(()),
+            _ => kept_request(&self.at_source, self.source_node()),
+        }
+    }
+
     fn leave_source(&self, steps: &mut Vec<Step>) -> Result<&Leg, Last> {
         let (node, flow) = (self.source_node(), &self.flow);
         let Some(request) = &self.at_source.request else {
-            let step = Step::ok(Stage::Source, node, "the packet did not reach the node's network stack");
-            return Err(step.failed(Cause::Other, "check the tc filters and netdev chains on the pod's link").into());
+            kept_request(&self.at_source, node)?;
+            let remedy = "check the tc filters and netdev chains on the pod's link";
+            return Err(on_node(fault::unknown(Stage::Source, "before the node's network stack", remedy), node).into());
         };
         let (kind, size, label) = (request.first.kind.name(), self.size, &self.source.label);
         let (from, to) = (flow.show(flow.client), flow.show(flow.server));
@@ -169,6 +214,9 @@ impl Evidence {
             steps.push(Step::ok(Stage::Service, node, format!("{from} is translated to {to}")));
         }
         passed(request, node, false)?;
+        if !self.is_answered() {
+            kept_request(arrival, node)?;
+        }
         let detail = match &request.end {
             End::Pod(link) => {
                 steps.push(policy_step(Stage::IngressPolicy, node, request, arrival));
@@ -337,7 +385,9 @@ impl Evidence {
             matches!(reply.first.kind, Kind::TooBig { .. }) && !matches!(reply.end, End::Dropped(_))
         });
         match (last.cause, &self.path) {
-            _ if is_told => step(format!("{}, and the sender is told so", last.detail)),
+            _ if is_told && self.at_source.lost_reply.is_none() => {
+                step(format!("{}, and the sender is told so", last.detail))
+            }
             (None, Some(path)) if path.kind != PathKind::Vxlan && path.mtu < path.pod_mtu => {
                 let (target, mtu) = (self.target_node(), path.mtu);
                 step(format!("{size} bytes pass, but in fragments: the path to {target} carries only {mtu}")).warning(
@@ -347,7 +397,10 @@ impl Evidence {
             }
             (None, _) => step(format!("a full-size packet of {size} bytes passes too")),
             (Some(cause), _) => {
-                let is_loss = matches!(cause, Cause::PathDown | Cause::NoReply | Cause::Firewall | Cause::TooBig);
+                let is_loss = matches!(
+                    cause,
+                    Cause::PathDown | Cause::NoReply | Cause::Firewall | Cause::TooBig | Cause::Unknown
+                );
                 last.stage = Stage::Mtu;
                 if self.flow.show(self.backend()) != small.flow.show(small.backend()) || !is_loss {
                     last.detail = format!("a full-size packet to {}: {}", self.flow.show(self.backend()), last.detail);
@@ -383,6 +436,18 @@ fn passed(leg: &Leg, node: &str, is_reply: bool) -> Result<(), Last> {
     Err(step.into())
 }
 
+/// Fails if `node` lost the request outside its firewall.
+fn kept_request(seen: &Observation, node: &str) -> Result<(), Last> {
+    seen.lost_request.clone().map_or(Ok(()), |step| Err(on_node(step, node).into()))
+}
+
+/// The same for the reply.
+fn kept_reply(seen: &Observation, node: &str) -> Result<(), Last> {
+    let Some(mut step) = seen.lost_reply.clone() else { return Ok(()) };
+    step.stage = Stage::Reply;
+    Err(on_node(step, node).into())
+}
+
 pub(super) fn on_node(mut step: Step, node: &str) -> Step {
     step.node = node.to_owned();
     step
@@ -416,7 +481,8 @@ pub(super) fn unobservable(stage: Stage, node: &str, error: &RpcError) -> Step {
 /// Refines a failed path step with two probes from the source node to the peer's underlay address.
 pub(super) fn diagnose_path(evidence: &Evidence, endpoint: SocketAddr, udp: &Observation, echo: &Observation) -> Step {
     let (source, peer, host) = (evidence.source_node(), evidence.target_node(), endpoint.ip());
-    if let Some(Err(mut step)) = udp.request.as_ref().map(|request| passed(request, source, false)) {
+    let by_tc = kept_request(udp, source).err().filter(|step| step.cause == Some(Cause::TrafficControl));
+    if let Some(mut step) = udp.request.as_ref().and_then(|request| passed(request, source, false).err()).or(by_tc) {
         (step.stage, step.detail) = (Stage::Path, format!("tunnel packets to {peer} at {endpoint}: {}", step.detail));
         return *step;
     }

@@ -29,7 +29,7 @@ fn firewall() -> End {
 }
 
 fn seen(request: End, reply: Option<Leg>) -> Observation {
-    Observation { request: leg(Kind::Syn, request), reply, policy: None }
+    Observation { request: leg(Kind::Syn, request), reply, ..Observation::default() }
 }
 
 fn evidence(at_source: Observation, at_target: Result<Observation, RpcError>) -> Evidence {
@@ -46,6 +46,7 @@ fn evidence(at_source: Observation, at_target: Result<Observation, RpcError>) ->
         source: endpoint(1),
         at_source,
         service: None,
+        is_for_pod: false,
         target: Some(endpoint(2)),
         at_target: Some(at_target),
         is_watched: false,
@@ -214,7 +215,9 @@ fn a_node_port_is_followed_to_its_endpoint() {
     assert_eq!(detail(&healthy(), Stage::Service), None);
     let mut at_target = seen(pod(), None);
     at_target.request.as_mut().unwrap().last.destination = ([10, 40, 0, 9], 8080).into();
-    let refused = evidence(seen(End::Outside("eth0".into()), leg(Kind::Reset, pod())), Ok(at_target));
+    let mut refused = evidence(seen(End::Outside("eth0".into()), leg(Kind::Reset, pod())), Ok(at_target));
+    assert_eq!(refused.last_step().cause, Some(Cause::Nat), "a pod's address is not a node port");
+    refused.target.as_mut().unwrap().namespace = None;
     assert_eq!(detail(&refused, Stage::Service).unwrap(), "10.40.0.2:80 is translated to 10.40.0.9:8080");
     assert_eq!(detail(&refused, Stage::Delivery).unwrap(), "handed to 10.40.0.9 on mw0");
     assert!(refused.last_step().remedy.unwrap().contains("port 8080"));
@@ -231,4 +234,13 @@ fn a_service_that_the_source_node_lacks_is_not_said_to_lack_endpoints() {
         let last = Evidence { at_source, service: Some("shop/db".into()), at_target: None, ..healthy() }.last_step();
         assert!(last.detail.starts_with(text), "{last:?}");
     }
+}
+
+#[test]
+fn a_packet_that_was_seen_later_is_not_lost_on_an_interface() {
+    let lost_request = Some(Step::ok(Stage::Firewall, "", "held").failed(Cause::TrafficControl, ""));
+    let at_source = Observation { lost_request, ..seen(mesh(), None) };
+    let cause = |at_target| evidence(at_source.clone(), Ok(at_target)).last_step().cause;
+    assert_eq!(cause(Observation::default()), Some(Cause::TrafficControl));
+    assert_eq!(cause(seen(pod(), None)), Some(Cause::NoReply));
 }

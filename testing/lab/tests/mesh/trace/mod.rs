@@ -1,6 +1,7 @@
 //! `meshctl trace` names the cause and node of injected faults, and finds nothing before and after each of them.
 
 mod access;
+mod causes;
 mod clusters;
 mod nodes;
 mod outside;

@@ -45,7 +45,7 @@ fn names_the_cause_and_node_of_faults_on_either_node() {
     }
 }
 
-fn restart_as_in_a_container(host: &Host) -> meshwork_lab::Running {
+pub(super) fn restart_as_in_a_container(host: &Host) -> meshwork_lab::Running {
     host.stop().unwrap();
     let line = ["setpriv", "--inh-caps=-all", "--bounding-set", DAEMON_CAPABILITIES].map(Into::into);
     let daemon = host.namespace().spawn(line.into_iter().chain(host.daemon_line()), &host.log()).unwrap();
