@@ -28,7 +28,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use meshwork_lab::bench::{self, churn, leases, multicast, policies, scale};
-use meshwork_lab::faults::{self, kills};
+use meshwork_lab::faults::{self, kills, soak};
 use meshwork_lab::topology::LabName;
 use meshwork_lab::{Lab, Nat, Rate, cleanup, complain, demo, emulator, interrupt, say};
 
@@ -207,6 +207,8 @@ enum Command {
         #[arg(long, value_name = "LAB", default_value = "faults")]
         name: String,
     },
+    /// Check encryption, policy, addresses, status and trace under random meshes, features and faults.
+    Soak(soak::Options),
     /// Kill a daemon repeatedly during pod churn and check for lost or leaked state.
     ///
     /// Set KEEP=1 to leave the lab running after a failure.
@@ -387,6 +389,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
             let seed = seed.map_or_else(faults::seed, Ok)?;
             done(faults::run(&name, hosts, seed, Duration::from_secs(seconds), keep_requested()))
         }
+        Command::Soak(options) => Ok(exit_code(soak::run(&options)?)),
         Command::Kills { times, seed, name } => {
             let seed = seed.map_or_else(faults::seed, Ok)?;
             done(kills::run(&name, times, seed, keep_requested()))

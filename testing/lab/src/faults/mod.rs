@@ -4,6 +4,7 @@ pub mod kills;
 mod recovery;
 mod runner;
 mod schedule;
+pub mod soak;
 
 use std::env;
 use std::time::Duration;

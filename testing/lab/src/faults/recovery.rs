@@ -60,13 +60,13 @@ fn wrong_on(host: &Host, pods: &[&Pod]) -> Result<Option<String>> {
 }
 
 /// `7: mw0123456789a@if2: <BROADCAST,…`
-fn pod_links(listed: &str) -> usize {
+pub(super) fn pod_links(listed: &str) -> usize {
     let names = listed.lines().filter_map(|line| line.split(": ").nth(1));
     names.filter(|name| name.starts_with(POD_LINKS) && *name != PROBE_LINK).count()
 }
 
 /// Parses `10.32.4.1 dev mw0123456789a proto 83 scope link`, skipping routes with a prefix length.
-fn pod_routes(listed: &str) -> BTreeSet<IpAddr> {
+pub(super) fn pod_routes(listed: &str) -> BTreeSet<IpAddr> {
     let to_pods =
         listed.lines().filter(|line| line.contains(&format!(" dev {POD_LINKS}")) && !line.contains(PROBE_LINK));
     to_pods.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()

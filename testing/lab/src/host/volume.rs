@@ -81,6 +81,15 @@ impl Host {
         self.mount_disk()
     }
 
+    /// Discards what the file system has not written to its device, as a power cut does. The daemon must not be running.
+    pub(crate) fn lose_unsynced_writes(&self) -> Result<()> {
+        let written = self.image().with_extension("written");
+        fs::copy(self.image(), &written).map_err(Error::io("copy a disk"))?;
+        self.exec([Path::new("umount"), &self.state()])?;
+        fs::rename(written, self.image()).map_err(Error::io("replace a disk"))?;
+        self.mount_disk()
+    }
+
     fn mount_disk(&self) -> Result<()> {
         let mount = ["mount", "-o", "loop,errors=remount-ro"].map(PathBuf::from);
         self.exec(mount.iter().chain([&self.image(), &self.state()])).map(drop)

@@ -1,0 +1,216 @@
+//! A host's container runtime. Like a kubelet, it repeats failed CNI calls until the wanted pods run.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use serde_json::json;
+
+use super::history::{Attempt, Endpoint, Method, Recorder, Role, Time, lock};
+use super::network::sh;
+use super::plan::{Feature, HUBS, Plan};
+use super::workload::{FLOATING, PORT, Workload};
+use crate::error::Result;
+use crate::{Host, Namespace, Pod};
+
+pub(super) const POOL: &str = "private";
+
+pub(super) struct Runtime<'a> {
+    host: &'a Host,
+    lab: &'a crate::Lab,
+    plan: &'a Arc<Plan>,
+    recorder: &'a Arc<Recorder>,
+    wanted: Mutex<Wanted>,
+    /// Locked during CNI calls, which can take many seconds.
+    actual: Mutex<Actual>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Wanted {
+    pub(super) pods: BTreeMap<String, Role>,
+    pub(super) is_evacuated: bool,
+    pub(super) holds_floating: bool,
+}
+
+#[derive(Default)]
+struct Actual {
+    is_powered: bool,
+    /// Part of each pod's name, because a runtime never reuses a sandbox.
+    boots: u32,
+    server: Option<Workload>,
+    pods: BTreeMap<String, (Pod, Workload)>,
+    /// Sandboxes that still need a CNI DEL, with their pods if those ever ran.
+    terminating: BTreeMap<String, Option<Pod>>,
+}
+
+/// The global addresses that `ip` shows in a pod, except the floating one.
+fn addresses_in(pod: &Namespace) -> Result<Vec<IpAddr>> {
+    let listed = pod.exec(["ip", "-brief", "address", "show", "scope", "global"])?;
+    let addresses = listed.split_whitespace().filter_map(|word| word.split_once('/')?.0.parse().ok());
+    Ok(addresses.filter(|address: &IpAddr| *address != FLOATING).collect())
+}
+
+impl<'a> Runtime<'a> {
+    pub(super) fn new(lab: &'a crate::Lab, number: u16, plan: &'a Arc<Plan>, recorder: &'a Arc<Recorder>) -> Self {
+        let (last, has_policy) = (*plan.numbers().end(), plan.has(Feature::Policy));
+        let roles = [
+            (Role::Web, true),
+            (Role::Db, has_policy && [1, last].contains(&number)),
+            (Role::Guest, has_policy && number == last - 1),
+            (Role::Pooled, plan.has(Feature::Pools) && plan.ring_of(1).iter().rev().take(2).any(|it| *it == number)),
+        ];
+        let pods =
+            roles.into_iter().filter(|(_, runs)| *runs).map(|(role, _)| (format!("{}{number}", role.label()), role));
+        let holds_floating = plan.has(Feature::FloatingAddress) && number == HUBS[0];
+        let wanted = Mutex::new(Wanted { pods: pods.collect(), is_evacuated: false, holds_floating });
+        Self { host: lab.host(number), lab, plan, recorder, wanted, actual: Mutex::default() }
+    }
+
+    fn number(&self) -> u16 {
+        self.host.number().get()
+    }
+
+    /// The name of the `Web` pod that the host always runs.
+    fn main_pod(&self) -> String {
+        format!("web{}", self.number())
+    }
+
+    pub(super) fn want<T>(&self, change: impl FnOnce(&mut Wanted) -> T) -> T {
+        change(&mut lock(&self.wanted))
+    }
+
+    pub(super) fn power_on(&self) -> Result<()> {
+        let mut actual = lock(&self.actual);
+        actual.is_powered = true;
+        if self.plan.has(Feature::NodeEncryption) && !self.plan.host(self.number()).uplink.is_translated() {
+            let endpoint = self.endpoint(format!("host{}", self.number()), Role::Host, self.host.underlay().to_vec());
+            actual.server = Some(Workload::start(self.plan, self.recorder, self.host.namespace(), endpoint)?);
+        }
+        Ok(())
+    }
+
+    /// Forgets all pods without a CNI call.
+    pub(super) fn power_off(&self) {
+        let mut actual = lock(&self.actual);
+        *actual = Actual { boots: actual.boots + 1, ..Actual::default() };
+    }
+
+    fn endpoint(&self, name: String, role: Role, addresses: Vec<IpAddr>) -> Endpoint {
+        let mut offers = Vec::new();
+        if role == Role::Web {
+            offers.push(Method::Name);
+            offers.extend(self.plan.has(Feature::Multicast).then_some(Method::Multicast));
+        }
+        Endpoint { name, role, host: Some(self.number()), addresses, offers, life: self.recorder.now()..Time::INFINITY }
+    }
+
+    pub(super) fn reconcile(&self) -> Result<()> {
+        let actual = &mut *lock(&self.actual);
+        if !actual.is_powered {
+            return Ok(());
+        }
+        let mut wanted = self.want(|wanted| wanted.clone());
+        if wanted.is_evacuated {
+            wanted.pods.clear();
+            actual.server = None;
+        }
+        for (_, (pod, workload)) in actual.pods.extract_if(.., |name, _| !wanted.pods.contains_key(name)) {
+            workload.record_addresses(addresses_in(pod.namespace())?);
+            actual.terminating.insert(pod.name().to_owned(), Some(pod));
+        }
+        if let Some((pod, workload)) = actual.pods.get(&self.main_pod()) {
+            self.update_offers(pod, workload, &wanted)?;
+        }
+        let deleted =
+            actual.terminating.extract_if(.., |name, _| self.host.cni().delete(&self.host.sandbox(name)).is_ok());
+        for pod in deleted.filter_map(|(_, pod)| pod) {
+            meshwork_sys::netns::remove(pod.namespace().name())?;
+        }
+        for (name, role) in wanted.pods {
+            if !actual.pods.contains_key(&name) {
+                self.create(actual, name, role)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&self, actual: &mut Actual, name: String, role: Role) -> Result<()> {
+        let mut args = json!({ "labels": [{ "key": "app", "value": role.label() }] });
+        if role == Role::Pooled {
+            args["pool"] = json!(POOL);
+        }
+        if self.plan.has(Feature::FloatingAddress) && HUBS.contains(&self.number()) && name == self.main_pod() {
+            args["floating"] = json!([FLOATING]);
+        }
+        let (sandbox, started) = (format!("{name}-{}", actual.boots), self.recorder.now());
+        let pod = Pod::attach(
+            self.lab.name(),
+            self.host.number(),
+            &sandbox,
+            self.host.cni().with_args(json!({ "cni": args })),
+        );
+        let attempt =
+            Attempt { time: started..self.recorder.now(), error: pod.as_ref().err().map(ToString::to_string) };
+        self.recorder.history().creations.entry((self.number(), sandbox.clone())).or_default().push(attempt);
+        let Ok(pod) = pod else {
+            actual.terminating.insert(sandbox, None);
+            return Ok(());
+        };
+        actual.terminating.remove(&sandbox);
+        let endpoint = self.endpoint(sandbox, role, pod.addresses().to_vec());
+        self.recorder.log(format_args!("{endpoint} runs with {:?}", endpoint.addresses));
+        let workload = Workload::start(self.plan, self.recorder, pod.namespace(), endpoint)?;
+        workload.record_addresses(addresses_in(pod.namespace())?);
+        actual.pods.insert(name, (pod, workload));
+        Ok(())
+    }
+
+    fn update_offers(&self, pod: &Pod, workload: &Workload, wanted: &Wanted) -> Result<()> {
+        if workload.offers(Method::Floating) != wanted.holds_floating {
+            let operation = if wanted.holds_floating { "add" } else { "delete" };
+            sh(pod.namespace(), &format!("ip address {operation} {FLOATING}/32 dev eth0"))?;
+            workload.set_offered(Method::Floating, wanted.holds_floating);
+        }
+        if self.lacks_export(workload) {
+            let addresses = String::from_iter(pod.addresses().iter().map(|address| format!(" --address {address}")));
+            let command = format!("service export {}.lab {PORT}{addresses}", super::workload::service_of(pod.name()));
+            workload.set_offered(Method::Service, self.host.meshctl(&Vec::from_iter(command.split(' '))).is_ok());
+        }
+        Ok(())
+    }
+
+    fn lacks_export(&self, main: &Workload) -> bool {
+        self.plan.has(Feature::Exports) && !main.offers(Method::Service)
+    }
+
+    /// What [`Self::reconcile`] has yet to achieve.
+    pub(super) fn pending(&self) -> Option<String> {
+        let (actual, wanted) = (lock(&self.actual), self.want(|wanted| wanted.clone()));
+        let (running, terminating) = (actual.pods.keys(), actual.terminating.keys());
+        if !running.clone().eq(wanted.pods.keys()) || terminating.len() > 0 {
+            let history = self.recorder.history();
+            let calls = terminating.clone().filter_map(|name| history.creations.get(&(self.number(), name.clone())));
+            let errors = Vec::from_iter(calls.filter_map(|calls| calls.last()?.error.as_ref()));
+            return Some(format!("pods {running:?} run and {terminating:?} are not deleted: {errors:?}"));
+        }
+        let (_, main) = actual.pods.get(&self.main_pod())?;
+        let is_pending = self.lacks_export(main) || main.offers(Method::Floating) != wanted.holds_floating;
+        is_pending.then(|| "its service is not exported, or its floating address is not moved".to_owned())
+    }
+
+    /// Records the addresses that the pods have now.
+    pub(super) fn inspect(&self) -> Result<()> {
+        for (pod, workload) in lock(&self.actual).pods.values() {
+            workload.record_addresses(addresses_in(pod.namespace())?);
+        }
+        Ok(())
+    }
+
+    /// The namespace and the addresses of the host's permanent pod, if that runs.
+    pub(super) fn main(&self) -> Option<(Namespace, Vec<IpAddr>)> {
+        lock(&self.actual)
+            .pods
+            .get(&self.main_pod())
+            .map(|(pod, _)| (pod.namespace().clone(), pod.addresses().to_vec()))
+    }
+}
