@@ -14,6 +14,11 @@ use meshwork_wire::host::{HostRecord, Hosts};
 use super::kernel::node_traffic::NodeTraffic;
 use crate::config::{Config, ExemptPort};
 use crate::membership::{MAX_ENDPOINTS, Mesh, OwnedStore, StoreWriter};
+use crate::support::saved_file::SavedFile;
+
+const FILE_NAME: &str = "encrypted-hosts";
+/// Enough for gossip's member limit, with the most addresses on each.
+const MAX_FILE_BYTES: usize = 4 << 20;
 
 /// The number of peers that a fault names. It has no total, which would cause an event at every step of a rollout.
 const MAX_NAMED_PEERS: usize = 3;
@@ -24,6 +29,9 @@ pub(crate) struct NodeAddresses {
     exempt_ports: Option<Vec<ExemptPort>>,
     /// Includes this node's record.
     records: BTreeMap<PeerId, HostRecord>,
+    /// The peers that node encryption covers. They are saved, so that it fails closed until gossip knows them again.
+    covered: BTreeMap<PeerId, HostRecord>,
+    file: SavedFile,
     has_synced: bool,
     /// The peers of this cluster that node encryption does not cover.
     uncovered: Vec<PeerId>,
@@ -38,10 +46,13 @@ impl OwnedStore for Hosts {
 impl NodeAddresses {
     pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
         let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
+        let (file, covered) = SavedFile::open(config.state_dir.join(FILE_NAME), MAX_FILE_BYTES);
         Self {
             enabled,
             exempt_ports,
             records: BTreeMap::new(),
+            covered,
+            file,
             has_synced: false,
             uncovered: Vec::new(),
             duplicates: Vec::new(),
@@ -89,9 +100,12 @@ impl NodeAddresses {
             ..NodeTraffic::default()
         };
         let mut claims = BTreeMap::<IpAddr, Vec<PeerId>>::new();
-        for (&node, record) in &self.records {
+        let is_stored = |node: &PeerId| mesh.remembered().contains_key(node);
+        let saved = self.covered.iter().filter(|(node, _)| own.encrypts && is_stored(node));
+        let current = self.records.iter().filter(|(node, _)| !mesh.is_in_other_cluster(**node));
+        for (&node, record) in current.chain(saved) {
             if node != mesh.me() {
-                if !mesh.is_active(node) || mesh.is_in_other_cluster(node) {
+                if !mesh.is_active(node) {
                     continue;
                 }
                 traffic.peers.insert(node, HostRecord { addresses: vec![], encrypts: own.encrypts && record.encrypts });
@@ -122,7 +136,16 @@ impl NodeAddresses {
             }
             self.duplicates = duplicates;
         }
+        let covered = traffic.peers.iter().filter(|(_, record)| record.encrypts);
+        if !covered.clone().eq(&self.covered) {
+            self.covered = covered.map(|(node, record)| (*node, record.clone())).collect();
+            self.file.mark_outdated();
+        }
         Some(traffic)
+    }
+
+    pub(crate) fn save(&mut self, now: Instant) {
+        self.file.save(now, &self.covered);
     }
 
     /// Names the live peers that node encryption does not cover.
@@ -157,7 +180,7 @@ fn is_host_address(config: &Config, address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Fixture, host_address};
+    use crate::testing::{Fixture, host_address, identity};
 
     #[test]
     fn a_live_peer_without_node_encryption_is_a_fault() {
@@ -177,6 +200,21 @@ mod tests {
         net.unlink(peer);
         net.run(120);
         assert_eq!(nodes.fault(&net.mesh), None);
+    }
+
+    #[test]
+    fn a_stored_peer_stays_covered_until_gossip_knows_better() {
+        let mut net = Fixture::new(&[]);
+        let mut nodes = NodeAddresses::new(net.mesh.config(), Some(Vec::new()));
+        let [stored, forgotten] = [2, 3].map(|number| identity(number).peer_id());
+        let record = |number| HostRecord { addresses: vec![host_address(number)], encrypts: true };
+        nodes.covered = [(stored, record(2)), (forgotten, record(3))].into();
+        net.mesh.remember([(stored, Default::default())].into());
+        nodes.publish(net.now, &mut net.mesh.writer(), &[host_address(1)]);
+        assert_eq!(nodes.desired(&net.mesh).unwrap().peers, [(stored, record(2))].into());
+
+        net.join(2, &[]);
+        assert_eq!(nodes.desired(&net.mesh).unwrap().peers, [].into(), "it has turned node encryption off");
     }
 
     #[test]

@@ -289,6 +289,7 @@ impl Node {
         self.update_floating(now);
         self.reconcile(now);
         self.deliver_group(now);
+        self.node_addresses.save(now);
         self.roster.save(now, |update| self.io.store.enqueue(update));
         self.update_dns(now);
         self.update_labels(now);

@@ -90,6 +90,7 @@ impl Node {
             self.update_pools(now, &mut features);
             self.update_dns_clients();
             features.native = self.paths.native.flush(&self.paths.vxlan).map(Arc::new);
+            features.unreachable = self.paths.monitor.unreachable();
             features.tcp_listener = self.fallback.listening();
             self.io.kernel.submit(Desired { overlay: self.overlay(), features });
             self.subscriptions.links_changed();
@@ -210,6 +211,7 @@ impl Node {
             let paths = self.paths().paths;
             self.dirty.paths |= self.paths.tunnel_peers.paths_sampled(now, &paths);
             self.dirty.overlay |= self.paths.monitor.update(&self.mesh, paths, self.host.mtu());
+            self.dirty.overlay |= self.paths.monitor.update_unreachable(now, &self.mesh);
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, faults) = (self.is_ready(&kernel, &ipam), self.faults(&kernel, &ipam));
             self.health.record_status(events, &self.mesh.config().nickname, ready, &faults);

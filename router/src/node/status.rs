@@ -153,6 +153,9 @@ impl Node {
         faults.extend(self.host.faults().chain(self.rollback.fault()));
         faults.extend(self.labels.fault());
         faults.extend(self.paths.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
+        if self.io.kernel.has_unanswered_traffic(Instant::now()) {
+            faults.extend(self.paths.monitor.unanswered_fault(&self.mesh));
+        }
         faults.extend(self.node_addresses.fault(&self.mesh));
         faults.extend(self.pools.faults());
         faults.extend(self.subnets.faults(&self.mesh, || self.io.tunnel.active_paths()));

@@ -1,11 +1,13 @@
 //! Records path changes as events, reports missing paths and tracks the peers with a reduced path MTU.
 
-use std::collections::BTreeMap;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use meshwork_api::event::EventKind;
 use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::{Path, PathKind};
+use meshwork_gossip::MemberState;
 use meshwork_tunnel::{PathChange, PathState, PathStatus};
 use meshwork_wire::PeerId;
 
@@ -14,7 +16,17 @@ use super::vxlan_peers::VxlanPeers;
 use crate::config::MIN_POD_MTU;
 use crate::membership::Mesh;
 use crate::membership::names::with_nicknames;
+use crate::observe::counted;
 use crate::peering::links::Links;
+
+/// A peer that is missed for less than this, as during its restart, causes no change of the firewall.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+
+/// The time after startup in which gossip normally learns of the stored peers.
+const STORED_PEERS_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Maximum unreachable peers that a fault names.
+const MAX_NAMED: usize = 3;
 
 #[derive(Default)]
 pub(crate) struct PathMonitor {
@@ -23,6 +35,9 @@ pub(crate) struct PathMonitor {
     reduced_mtus: BTreeMap<PeerId, u32>,
     /// The first sample in which each path that is down was seen to be.
     down_since: BTreeMap<PeerId, Instant>,
+    /// Peers to which no reachable node has a link.
+    unreachable: Arc<BTreeSet<PeerId>>,
+    first_sample: Option<Instant>,
 }
 
 impl PathMonitor {
@@ -44,6 +59,33 @@ impl PathMonitor {
             Fault::new(code::NO_PATH, cause)
         };
         tunnel.into_iter().filter(is_failing).map(describe).collect()
+    }
+
+    pub(crate) fn unreachable(&self) -> Arc<BTreeSet<PeerId>> {
+        Arc::clone(&self.unreachable)
+    }
+
+    /// Returns whether [`Self::unreachable`] changed.
+    pub(crate) fn update_unreachable(&mut self, now: Instant, mesh: &Mesh) -> bool {
+        let unreachable = mesh.active().filter(|member| match member.state {
+            MemberState::Alive => false,
+            MemberState::Suspect => now >= member.since + UNREACHABLE_AFTER,
+            MemberState::Dead => true,
+        });
+        let are_overdue = now >= *self.first_sample.get_or_insert(now) + STORED_PEERS_TIMEOUT;
+        let stored = mesh.remembered().keys().copied().filter(|peer| are_overdue && mesh.is_active(*peer));
+        let unreachable = Arc::new(unreachable.map(|member| member.id).chain(stored).collect());
+        std::mem::replace(&mut self.unreachable, unreachable) != self.unreachable
+    }
+
+    /// The fault that applies while traffic to the unreachable peers is unanswered.
+    pub(crate) fn unanswered_fault(&self, mesh: &Mesh) -> Option<Fault> {
+        let mut peers = self.unreachable.iter().filter(|peer| !mesh.is_alive(**peer));
+        let mut names = Vec::from_iter(peers.by_ref().take(MAX_NAMED).map(|peer| mesh.nickname_or_id(*peer)));
+        names.extend(Some(peers.count()).filter(|others| *others > 0).map(|others| counted(others, "other peer")));
+        let cause =
+            format!("pod traffic to unreachable nodes is lost: this node has no contact with {}", names.join(", "));
+        (!names.is_empty()).then(|| Fault::new(code::PEER_UNREACHABLE, cause))
     }
 
     /// Compares a sample of all paths with the previous one. Returns whether the reduced MTUs changed.

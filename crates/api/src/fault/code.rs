@@ -76,6 +76,7 @@ codes! {
     MTU_TOO_LARGE = "mtu_too_large", "lower --mtu";
     GOSSIP_QUOTA_FULL = "gossip_quota_full", "run fewer pods on this node";
     NO_PATH = "no_path", "check UDP in both directions, and --relay-limit";
+    PEER_UNREACHABLE = "peer_unreachable", "restore those nodes or the network to them, or run `meshctl peer remove` for any that is gone";
     NODE_ENCRYPTION_INCOMPLETE = "node_encryption_incomplete", "give every node --node-encryption and a unique address";
     NATIVE_ROUTING_FAILED = "native_routing_failed", "load the kernel module nfnetlink_log and restart meshd";
     POOL_CONFLICT = "pool_conflict", "remove one of the conflicting pools";

@@ -47,6 +47,8 @@ pub(crate) struct Features {
     pub(crate) isolation: Arc<Isolation>,
     /// The bound TCP listener, which the host firewall must admit.
     pub(crate) tcp_listener: Option<SocketAddr>,
+    /// The peers whose traffic is counted because gossip cannot reach them.
+    pub(crate) unreachable: Arc<BTreeSet<PeerId>>,
 }
 
 impl Desired {

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use meshwork_sys::netlink::{Changes, Netlink, Traffic, Watch};
 use meshwork_sys::wake::Wake;
@@ -20,7 +21,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::desired::{Desired, Features};
-use super::filters::{Filters, PerimeterDrops};
+use super::filters::{Counters, Filters};
 use super::perimeter::Perimeter;
 use super::vxlan::VxlanDevices;
 use super::watcher::Watcher;
@@ -100,7 +101,7 @@ pub struct KernelDriver {
     features: Mutex<Features>,
     health: Arc<Mutex<KernelHealth>>,
     events: EventQueue,
-    perimeter_drops: PerimeterDrops,
+    counters: Arc<Mutex<Counters>>,
     changed: Arc<Notify>,
     shutdown: Arc<Wake>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -115,7 +116,7 @@ impl KernelDriver {
         manage_host_firewall: bool,
     ) -> meshwork_sys::Result<Self> {
         let filters = Filters::start(perimeter, manage_host_firewall, &netlink)?;
-        let perimeter_drops = filters.drops();
+        let counters = filters.counters();
         let refused = |source| meshwork_sys::Error::refused("start a thread", source);
         let (requests, receiver) = mpsc::channel();
         let (health, events) = (Arc::new(Mutex::new(KernelHealth::default())), EventQueue::default());
@@ -131,7 +132,7 @@ impl KernelDriver {
         };
         let watcher = thread::Builder::new().name("kernel-watch".into()).spawn(move || watcher.run());
         let threads = Mutex::new(vec![worker.map_err(refused)?, watcher.map_err(refused)?]);
-        Ok(Self { requests, features: Mutex::default(), health, events, perimeter_drops, changed, shutdown, threads })
+        Ok(Self { requests, features: Mutex::default(), health, events, counters, changed, shutdown, threads })
     }
 
     /// Resolves after any change to links, addresses or routes.
@@ -198,7 +199,12 @@ impl KernelDriver {
 
     /// Packets dropped between the overlay and the host's other networks, by reason.
     pub(crate) fn perimeter_drops(&self) -> BTreeMap<&'static str, u64> {
-        self.perimeter_drops.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner).drops.clone()
+    }
+
+    /// Whether pods keep sending to unreachable peers without getting a reply.
+    pub(crate) fn has_unanswered_traffic(&self, now: Instant) -> bool {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner).unanswered.is_present(now)
     }
 
     /// Drains the queued events.

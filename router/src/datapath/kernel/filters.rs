@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use meshwork_sys::Result;
 use meshwork_sys::netlink::{Changes, Netlink};
@@ -12,10 +13,16 @@ use super::host_firewall::HostFirewall;
 use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, Perimeter};
 use super::policy_interlock::PolicyInterlock;
+use super::unreachable::{self, UnansweredTraffic};
 use super::{announced, guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
 
-/// Packets dropped by the [`Perimeter`], by reason.
-pub(super) type PerimeterDrops = Arc<Mutex<BTreeMap<&'static str, u64>>>;
+/// The latest reading of the firewall's counters.
+#[derive(Default)]
+pub(super) struct Counters {
+    /// Packets dropped by the [`Perimeter`], by reason.
+    pub(super) drops: BTreeMap<&'static str, u64>,
+    pub(super) unanswered: UnansweredTraffic,
+}
 
 pub(super) struct Filters {
     /// The guard script in force; empty if unknown.
@@ -27,7 +34,7 @@ pub(super) struct Filters {
     installed_pools: BTreeSet<u64>,
     interlock: PolicyInterlock,
     host_firewall: HostFirewall,
-    drops: PerimeterDrops,
+    counters: Arc<Mutex<Counters>>,
 }
 
 impl Filters {
@@ -39,18 +46,19 @@ impl Filters {
             installed_pools: isolation::installed()?,
             interlock: PolicyInterlock::default(),
             host_firewall: HostFirewall::start(manage_host_firewall, netlink)?,
-            drops: PerimeterDrops::default(),
+            counters: Arc::default(),
         })
     }
 
-    pub(super) fn drops(&self) -> PerimeterDrops {
-        Arc::clone(&self.drops)
+    pub(super) fn counters(&self) -> Arc<Mutex<Counters>> {
+        Arc::clone(&self.counters)
     }
 
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
         let read =
             COUNTERS.into_iter().chain([isolation::COUNTER]).filter_map(|name| Some((name, *counters.get(name)?)));
-        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        let Counters { drops, unanswered } = &mut *self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        unanswered.record(Instant::now(), counters);
         // The kernel has this counter only while the node has isolated pods.
         drops.entry(isolation::COUNTER).or_default();
         drops.extend(read);
@@ -127,6 +135,7 @@ pub(super) fn compose(overlay: &Overlay, features: &Features, perimeter: &Perime
     }
     subnet_traffic::firewall::add_rules(&mut rules, overlay, features);
     isolation::add_rules(&mut rules, overlay, &features.isolation);
+    unreachable::add_rules(&mut rules, overlay, &features.unreachable);
     migration::add_rules(&mut rules, overlay, &perimeter.migrating_from, has_nodes);
     proxy_source::add_rules(&mut rules, overlay, perimeter.has_service_proxy);
     let has_dnat = has_nodes || features.subnets.is_some();

@@ -47,6 +47,8 @@ pub(super) const PROBE: Chain<'_> = Chain::nat("probe", Postrouting, 90);
 /// Drops pod packets that escaped masquerading.
 pub(super) const TO_OUTSIDE: Chain<'_> = Chain::regular("to_outside");
 pub(super) const ISOLATION: Chain<'_> = Chain::filter("isolation", Postrouting, 80);
+/// Runs after network policy, so that it counts only allowed traffic.
+pub(super) const UNREACHABLE: Chain<'_> = Chain::filter("unreachable_peers", Forward, 200);
 
 /// Exempt packets that IPVS has routed into the overlay.
 pub(super) const NODE_REROUTE: Chain<'_> = Chain::route("node_reroute", 0);

@@ -43,6 +43,7 @@ pub mod services;
 pub(crate) mod subnet_traffic;
 mod sysctls;
 pub mod underlay;
+mod unreachable;
 mod uplink;
 pub mod vxlan;
 mod watcher;

@@ -21,7 +21,7 @@ use super::filters::Filters;
 use super::policy_routing::PolicyRouting;
 use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
-use super::{guard, host_prefix, reconcile, service_flows};
+use super::{guard, host_prefix, reconcile, service_flows, unreachable};
 use crate::services::addresses::RANGE4;
 use crate::support::throttle::Throttle;
 
@@ -120,7 +120,7 @@ impl Worker {
     pub(super) fn run(mut self, requests: &Receiver<Request>) {
         loop {
             let pause = self.resync_interval.saturating_sub(self.last_resync.elapsed());
-            let pause = pause.min(COUNTERS_INTERVAL.saturating_sub(self.last_counter_read.elapsed()));
+            let pause = pause.min(self.counters_interval().saturating_sub(self.last_counter_read.elapsed()));
             let pause = match self.deferred {
                 Some(_) => pause.min(self.throttle.ready_at().saturating_duration_since(Instant::now())),
                 None => pause,
@@ -141,7 +141,7 @@ impl Worker {
                 let outcome = self.apply(deferred);
                 self.record_outcome(outcome.as_ref());
             }
-            if self.last_counter_read.elapsed() >= COUNTERS_INTERVAL {
+            if self.last_counter_read.elapsed() >= self.counters_interval() {
                 self.last_counter_read = Instant::now();
                 self.read_counters();
             }
@@ -317,6 +317,11 @@ impl Worker {
         // Retry soon after an error.
         let longest = if self.health().error.is_none() { MAX_RESYNC_INTERVAL } else { MIN_RESYNC_INTERVAL };
         self.resync_interval = pause.clamp(MIN_RESYNC_INTERVAL, longest);
+    }
+
+    fn counters_interval(&self) -> Duration {
+        let has_unreachable = self.desired.as_ref().is_some_and(|it| !it.features.unreachable.is_empty());
+        if has_unreachable { unreachable::READ_INTERVAL } else { COUNTERS_INTERVAL }
     }
 
     /// Unreadable counters mean that the table was deleted, which triggers a reinstall.

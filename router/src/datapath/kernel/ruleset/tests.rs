@@ -29,7 +29,7 @@ struct Node {
 
 type Enable = fn(&mut Node);
 
-const FEATURES: [(&str, Enable); 11] = [
+const FEATURES: [(&str, Enable); 13] = [
     ("pods and DNS", pods_and_dns),
     ("VXLAN", vxlan),
     ("host addresses", host_addresses),
@@ -38,6 +38,10 @@ const FEATURES: [(&str, Enable); 11] = [
     ("BGP", bgp),
     ("subnet routes", subnet_routes),
     ("isolated pools", isolated_pools),
+    ("an unreachable peer with unknown prefixes", |node| {
+        node.features.unreachable = Arc::new([PeerId([9; 16])].into())
+    }),
+    ("an unreachable peer", |node| node.features.unreachable = Arc::new([PEER].into())),
     ("migration", |node| node.perimeter.migrating_from = list("10.244.0.0/16 10.245.0.0/16 fd44::/56")),
     ("service proxy", |node| node.perimeter.has_service_proxy = true),
     ("native routing", native_routing),
