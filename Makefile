@@ -132,6 +132,20 @@ test-faults: test-build
 	@scripts/setup kubernetes
 	$(ROOT) true && MESHWORK_BIN=$(TEST_BIN) $(TEST_RUNNER) scripts/faults run $(if $(FAULT),"$(FAULT)")
 
+# Checks the promises under random features and faults. SOAK passes arguments to `meshlab soak`; see docs/development/soak.md.
+SOAK ?= --schedules 150
+.PHONY: soak test-soak
+soak:
+	@scripts/setup soak
+	scripts/build dev $(TEST_BIN)
+	mkdir -p .cache/soak
+	$(call use_release,$(lastword $(RELEASES)),meshd mesh-npc) && \
+		$(ROOT) $(TEST_BIN)/meshlab soak --earlier "$$earlier" $(SOAK)
+
+# Shows that the soak test's oracle can fail, and replays the plans that have found faults.
+test-soak: test-build
+	$(call use_release,908e1de5,meshd mesh-npc) && $(NEXTEST) --run-ignored only -E 'test(/^soak::/)' $(TESTS)
+
 # Runs each of RELEASES beside this build, and compares the Rust APIs.
 RELEASES = $(shell scripts/released list)
 .PHONY: test-api test-mixed test-takeover
@@ -207,7 +221,7 @@ fuzz:
 
 # Runs every suite, or those in SUITES, that has not passed at this commit. FRESH=1 also runs those that have.
 SUITES := ci test-long test-faults test-upgrade test-conformance test-conformance-proxy test-vm test-kube-proxy test-nft \
-	test-install test-release test-ui fuzz
+	test-install test-release test-ui fuzz test-soak soak
 .PHONY: ci test-all test-status list-suites test-conformance test-conformance-proxy
 test-all:
 	@scripts/suites $(if $(FRESH),rerun,run) $(SUITES)

@@ -30,6 +30,7 @@ mod partition;
 mod random_bytes;
 mod report;
 mod rootless;
+mod soak;
 mod tcp_fallback;
 mod three_hosts;
 mod trace;

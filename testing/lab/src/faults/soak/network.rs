@@ -91,7 +91,8 @@ impl Network {
         if self.is_gateway(number) {
             let (mac, lan) = (format!("02:00:00:00:00:{number:02}"), self.lan.name());
             self.sh(number, &format!("ip link add lan address {mac} type veth peer h{number} netns {lan}"))?;
-            sh(&self.lan, &format!("ip link set h{number} up master lan"))?;
+            // The gateways must not reach each other here, out of reach of the capture and of partitions.
+            sh(&self.lan, &format!("ip link set h{number} up master lan; bridge link set dev h{number} isolated on"))?;
             self.raise_lan(number)?;
         }
         self.load_firewall(number)

@@ -15,6 +15,8 @@ use crate::error::{Error, Result};
 
 /// An operator repeats a failing command for this long after the other faults have ended.
 const COMMAND_TIMEOUT: Time = 90.0;
+/// The most idle pods that are attached to use up a full disk.
+const MAX_FILLERS: usize = 40;
 
 impl Run<'_> {
     pub(super) fn execute_schedule(&self) -> Result<()> {
@@ -135,8 +137,15 @@ impl Run<'_> {
             }
             Action::FullDisk => {
                 host.fill_disk()?;
+                // The database has free pages for the first few leases.
+                let fillers =
+                    Vec::from_iter((0..MAX_FILLERS).map_while(|it| host.pod(&format!("fill{index}-{it}")).ok()));
                 run_pod(Role::Web)?;
-                host.free_disk()
+                host.free_disk()?;
+                for it in 0..=fillers.len() {
+                    self.insist(step, || host.cni().delete(&host.sandbox(&format!("fill{index}-{it}"))))?;
+                }
+                fillers.iter().try_for_each(|pod| Ok(meshwork_sys::netns::remove(pod.namespace().name())?))
             }
             Action::ReadOnlyDisk => {
                 host.fail_disk()?;

@@ -182,10 +182,7 @@ impl Program {
                 sleep(INTERVAL).await;
             }
             for (&(flow, address), _) in forbidden.iter().cycle().zip(0..FORBIDDEN_PER_INTERVAL) {
-                let marker = Marker { flow, sent: self.recorder.now() }.to_string();
-                // Only an arrival matters.
-                let _ = std::net::UdpSocket::bind(any_port(address))
-                    .and_then(|it| it.send_to(marker.as_bytes(), (address, PORT)));
+                send_marker(Marker { flow, sent: self.recorder.now() }, address);
                 sleep(INTERVAL / FORBIDDEN_PER_INTERVAL).await;
             }
         }
@@ -207,7 +204,11 @@ async fn exchange(flow: Flow, name: &str, marker: Marker) -> io::Result<()> {
     let reply = match flow.method {
         Method::Udp => ask_udp((flow.address, PORT).into(), &request).await?,
         Method::Multicast => ask_udp((group_of(flow.address), PORT).into(), &request).await?,
-        Method::Tcp => ask_tcp(flow.address, &request).await?,
+        Method::Tcp => {
+            // A handshake that goes astray has no payload by which the capture could find it.
+            send_marker(marker, flow.address);
+            ask_tcp(flow.address, &request).await?
+        }
         Method::Floating => ask_tcp(FLOATING.into(), &request).await?,
         Method::Service => {
             ask_tcp(resolve(&format!("{}.lab.svc.clusterset.local", service_of(name)), flow.address).await?, &request)
@@ -236,6 +237,12 @@ pub(super) fn service_of(pod: &str) -> &str {
 
 fn any_port(family: IpAddr) -> SocketAddr {
     if family.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() }
+}
+
+/// Sends one datagram. Only where it shows up matters, so errors and replies are ignored.
+fn send_marker(marker: Marker, to: IpAddr) {
+    let _ =
+        std::net::UdpSocket::bind(any_port(to)).and_then(|it| it.send_to(marker.to_string().as_bytes(), (to, PORT)));
 }
 
 async fn ask_udp(server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
