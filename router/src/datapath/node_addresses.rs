@@ -12,6 +12,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::host::{HostRecord, Hosts};
 
 use super::kernel::node_traffic::NodeTraffic;
+use super::kernel::ruleset::Ip;
 use crate::config::{Config, ExemptPort};
 use crate::membership::{MAX_ENDPOINTS, Mesh, OwnedStore, StoreWriter};
 use crate::support::saved_file::SavedFile;
@@ -32,6 +33,8 @@ pub(crate) struct NodeAddresses {
     /// The peers that node encryption covers. They are saved, so that it fails closed until gossip knows them again.
     covered: BTreeMap<PeerId, HostRecord>,
     file: SavedFile,
+    /// The families in which this node has ever published an address.
+    families: Vec<Ip>,
     has_synced: bool,
     /// The peers of this cluster that node encryption does not cover.
     uncovered: Vec<PeerId>,
@@ -46,13 +49,20 @@ impl OwnedStore for Hosts {
 impl NodeAddresses {
     pub(crate) fn new(config: &Config, exempt_ports: Option<Vec<ExemptPort>>) -> Self {
         let enabled = !config.node_uid.is_empty() || exempt_ports.is_some();
-        let (file, covered) = SavedFile::open(config.state_dir.join(FILE_NAME), MAX_FILE_BYTES);
+        let (file, mut covered) =
+            SavedFile::open::<BTreeMap<_, HostRecord>>(config.state_dir.join(FILE_NAME), MAX_FILE_BYTES);
+        // The settings may have changed since the file was written.
+        covered.values_mut().for_each(|record| record.addresses.retain(|address| is_host_address(config, *address)));
+        if exempt_ports.is_none() && !std::mem::take(&mut covered).is_empty() {
+            file.mark_outdated();
+        }
         Self {
             enabled,
             exempt_ports,
             records: BTreeMap::new(),
             covered,
             file,
+            families: Vec::new(),
             has_synced: false,
             uncovered: Vec::new(),
             duplicates: Vec::new(),
@@ -93,15 +103,18 @@ impl NodeAddresses {
     pub(crate) fn desired(&mut self, mesh: &Mesh) -> Option<NodeTraffic> {
         let own = self.records.get(&mesh.me())?;
         self.has_synced = self.has_synced || mesh.is_synced();
+        let has_address = |ip: &Ip| own.addresses.iter().any(|address| Ip::of(*address) == *ip);
+        self.families =
+            [Ip::V4, Ip::V6].into_iter().filter(|ip| has_address(ip) || self.families.contains(ip)).collect();
         let mut traffic = NodeTraffic {
+            lost_families: self.families.iter().copied().filter(|ip| !has_address(ip)).collect(),
             own: own.addresses.clone(),
             exempt_ports: self.exempt_ports.clone(),
             is_complete: self.has_synced,
             ..NodeTraffic::default()
         };
         let mut claims = BTreeMap::<IpAddr, Vec<PeerId>>::new();
-        let is_stored = |node: &PeerId| mesh.remembered().contains_key(node);
-        let saved = self.covered.iter().filter(|(node, _)| own.encrypts && is_stored(node));
+        let saved = self.covered.iter().filter(|(node, _)| mesh.remembered().contains_key(node));
         let current = self.records.iter().filter(|(node, _)| !mesh.is_in_other_cluster(**node));
         for (&node, record) in current.chain(saved) {
             if node != mesh.me() {
@@ -118,6 +131,10 @@ impl NodeAddresses {
             // A floating or reassigned address follows the live node. An undisputed one stays with a dead node.
             if nodes.len() > 1 {
                 nodes.retain(|node| *node == mesh.me() || !mesh.is_dead_or_unknown(*node));
+            }
+            // A replacement can join before its predecessor counts as dead.
+            if nodes.len() > 1 {
+                nodes.retain(|node| *node == mesh.me() || mesh.is_alive(*node));
             }
             if let [node] = nodes[..] {
                 traffic.peers.get_mut(&node).map_or(&mut traffic.sources, |peer| &mut peer.addresses).push(address);
@@ -151,7 +168,7 @@ impl NodeAddresses {
     /// Names the live peers that node encryption does not cover.
     pub(crate) fn fault(&self, mesh: &Mesh) -> Option<Fault> {
         // A peer without a record is still joining.
-        let is_live = |peer: &PeerId| !mesh.is_dead_or_unknown(*peer) && mesh.record(*peer).is_some();
+        let is_live = |peer: &PeerId| mesh.is_alive(*peer) && mesh.record(*peer).is_some();
         let mut live = self.uncovered.iter().copied().filter(is_live);
         let names: Vec<String> = live.by_ref().take(MAX_NAMED_PEERS).map(|peer| mesh.label(peer)).collect();
         let others = if live.next().is_some() { " and others" } else { "" };

@@ -20,7 +20,7 @@ use crate::observe::counted;
 use crate::peering::links::Links;
 
 /// A peer that is missed for less than this, as during its restart, causes no change of the firewall.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The time after startup in which gossip normally learns of the stored peers.
 const STORED_PEERS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -84,7 +84,7 @@ impl PathMonitor {
         let mut names = Vec::from_iter(peers.by_ref().take(MAX_NAMED).map(|peer| mesh.nickname_or_id(*peer)));
         names.extend(Some(peers.count()).filter(|others| *others > 0).map(|others| counted(others, "other peer")));
         let cause =
-            format!("pod traffic to unreachable nodes is lost: this node has no contact with {}", names.join(", "));
+            format!("traffic to unreachable nodes gets no reply: this node has no contact with {}", names.join(", "));
         (!names.is_empty()).then(|| Fault::new(code::PEER_UNREACHABLE, cause))
     }
 

@@ -135,7 +135,7 @@ pub(super) fn compose(overlay: &Overlay, features: &Features, perimeter: &Perime
     }
     subnet_traffic::firewall::add_rules(&mut rules, overlay, features);
     isolation::add_rules(&mut rules, overlay, &features.isolation);
-    unreachable::add_rules(&mut rules, overlay, &features.unreachable);
+    unreachable::add_rules(&mut rules, overlay, features);
     migration::add_rules(&mut rules, overlay, &perimeter.migrating_from, has_nodes);
     proxy_source::add_rules(&mut rules, overlay, perimeter.has_service_proxy);
     let has_dnat = has_nodes || features.subnets.is_some();

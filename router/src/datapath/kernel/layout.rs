@@ -48,7 +48,9 @@ pub(super) const PROBE: Chain<'_> = Chain::nat("probe", Postrouting, 90);
 pub(super) const TO_OUTSIDE: Chain<'_> = Chain::regular("to_outside");
 pub(super) const ISOLATION: Chain<'_> = Chain::filter("isolation", Postrouting, 80);
 /// Runs after network policy, so that it counts only allowed traffic.
-pub(super) const UNREACHABLE: Chain<'_> = Chain::filter("unreachable_peers", Forward, 200);
+pub(super) const TO_UNREACHABLE: Chain<'_> = Chain::filter("to_unreachable", Postrouting, 310);
+/// Runs after connection tracking.
+pub(super) const FROM_UNREACHABLE: Chain<'_> = Chain::filter("from_unreachable", Prerouting, -130);
 
 /// Exempt packets that IPVS has routed into the overlay.
 pub(super) const NODE_REROUTE: Chain<'_> = Chain::route("node_reroute", 0);

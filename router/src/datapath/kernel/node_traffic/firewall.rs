@@ -52,7 +52,7 @@ fn sets(rules: &mut Ruleset, overlay: &Overlay, traffic: &NodeTraffic) {
         // Earlier releases flush this set and none of the others, which ends source preservation after a downgrade.
         set("unmasqueraded", "", false, traffic.own.iter().copied().filter_map(text).collect());
         set("nodes", "", is_complete, traffic.peer_addresses().filter_map(|(_, address)| text(address)).collect());
-        set("encrypting", "", is_complete, traffic.encrypted().filter_map(|(_, address, _)| text(address)).collect());
+        set("encrypting", "", is_complete, traffic.guarded().filter_map(text).collect());
 
         // A source may be kept only when all peers that would drop it are known.
         let sources = traffic.sources.iter().copied().filter(|_| is_complete);

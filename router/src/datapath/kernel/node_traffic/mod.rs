@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use meshwork_wire::PeerId;
 use meshwork_wire::host::HostRecord;
 
+use super::ruleset::Ip;
 use crate::config::ExemptPort;
 
 /// The IP protocol number of VRRP. It is exempt, because a stopped daemon would otherwise duplicate a floating address.
@@ -27,6 +28,8 @@ pub(crate) struct NodeTraffic {
     pub(crate) own: Vec<IpAddr>,
     /// Those that peers accept as sources.
     pub(crate) sources: Vec<IpAddr>,
+    /// The families in which this node has had an address and now has none, as while its link is down.
+    pub(crate) lost_families: Vec<Ip>,
     /// The peers that take part, with their valid addresses. `encrypts` is set if both sides do.
     pub(crate) peers: BTreeMap<PeerId, HostRecord>,
     /// `None` without node encryption.
@@ -50,6 +53,12 @@ impl NodeTraffic {
     fn encrypted(&self) -> impl Iterator<Item = (PeerId, IpAddr, IpAddr)> {
         let encrypted = self.peer_addresses().filter(|(peer, _)| self.peers.get(peer).is_some_and(|it| it.encrypts));
         encrypted.filter_map(|(peer, address)| Some((peer, address, self.source_for(address)?)))
+    }
+
+    /// The addresses that must not be reached through the underlay. A lost address can return before the daemon notices.
+    fn guarded(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.peers.values().filter(|record| record.encrypts).flat_map(|record| &record.addresses);
+        addresses.copied().filter(|it| self.source_for(*it).is_some() || self.lost_families.contains(&Ip::of(*it)))
     }
 
     /// Prefers the longest matching prefix (RFC 6724, rule 8), then the primary address. Host bits do not count, so that

@@ -73,7 +73,7 @@ fn host_addresses(node: &mut Node) {
     let own: Vec<_> = list("192.0.2.1 2001:db8::1");
     let peers = BTreeMap::from([(PEER, HostRecord { addresses: list("192.0.2.2 2001:db8::2"), encrypts: true })]);
     node.features.nodes =
-        Some(Arc::new(NodeTraffic { sources: own.clone(), own, peers, exempt_ports: None, is_complete: true }));
+        Some(Arc::new(NodeTraffic { sources: own.clone(), own, peers, is_complete: true, ..NodeTraffic::default() }));
 }
 
 fn node_encryption(node: &mut Node) {

@@ -59,7 +59,7 @@ impl<'a> Chain<'a> {
 }
 
 /// An address family, displayed as its nft keyword.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ip {
     V4,
     V6,
