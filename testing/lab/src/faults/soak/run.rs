@@ -68,6 +68,7 @@ pub(super) fn run(options: &Options, plan: Plan, directory: &Path) -> Result<Out
             Ok(())
         });
     });
+    interrupt::check()?;
     let captured = capture.finish()?;
     recorder.history().captured = captured;
     let outcome = oracle::judge(plan, &recorder.history(), remaining);
@@ -189,7 +190,7 @@ impl<'a> Run<'a> {
         if self.plan.has(Feature::Pools) {
             self.node(1).host.meshctl(&["pool", "create", POOL, "10.39.7.0/24", "--isolated"])?;
         }
-        self.runtimes.iter().try_for_each(Runtime::power_on)?;
+        self.runtimes.iter().for_each(Runtime::power_on);
         let unformed = self.await_service(FORM_TIMEOUT)?;
         if unformed.is_empty() && self.plan.has(Feature::NativeRouting) {
             self.route_hubs_natively()?;
@@ -262,6 +263,10 @@ impl<'a> Run<'a> {
         let command = format!("trace -o json lab/{} {}{udp}", source.name, SocketAddr::new(flow.address, PORT));
         // The host's namespace is replaced by a power cut, and `meshctl` needs only the socket.
         let output = self.network.lan.output(host.meshctl_line(&Vec::from_iter(command.split(' '))))?;
+        // 1 is a finding, 2 a pod that has just gone, and 3 a stopped daemon.
+        if !matches!(output.status.code(), Some(0..=3)) {
+            return Err(Error::Unproven(format!("`meshctl {command}` ended with {}", output.status)));
+        }
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         if let Some(verdict @ ("reachable" | "unreachable")) = report["verdict"].as_str() {
             let findings = inventory::items(&report["steps"]).filter(|step| step["status"] != "ok");

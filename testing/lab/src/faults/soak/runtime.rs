@@ -79,10 +79,14 @@ impl<'a> Runtime<'a> {
         change(&mut lock(&self.wanted))
     }
 
-    pub(super) fn power_on(&self) -> Result<()> {
-        let mut actual = lock(&self.actual);
-        actual.is_powered = true;
-        if self.plan.has(Feature::NodeEncryption) && !self.plan.host(self.number()).uplink.is_translated() {
+    pub(super) fn power_on(&self) {
+        lock(&self.actual).is_powered = true;
+    }
+
+    /// Node encryption covers only members, so the host's server waits for the first pod.
+    fn start_server(&self, actual: &mut Actual) -> Result<()> {
+        let is_due = actual.server.is_none() && !actual.pods.is_empty();
+        if is_due && self.plan.has(Feature::NodeEncryption) && !self.plan.host(self.number()).uplink.is_translated() {
             let endpoint = self.endpoint(format!("host{}", self.number()), Role::Host, self.host.underlay().to_vec());
             actual.server = Some(Workload::start(self.plan, self.recorder, self.host.namespace(), endpoint)?);
         }
@@ -118,6 +122,7 @@ impl<'a> Runtime<'a> {
             workload.record_addresses(addresses_in(pod.namespace())?);
             actual.terminating.insert(pod.name().to_owned(), Some(pod));
         }
+        self.start_server(actual)?;
         if let Some((pod, workload)) = actual.pods.get(&self.main_pod()) {
             self.update_offers(pod, workload, &wanted)?;
         }

@@ -10,8 +10,8 @@ use super::network::sh;
 use super::plan::HUBS;
 use super::run::Run;
 use super::schedule::{Action, Break, Resource, Step};
-use crate::Link;
 use crate::error::{Error, Result};
+use crate::{Host, Link};
 
 /// An operator repeats a failing command for this long after the other faults have ended.
 const COMMAND_TIMEOUT: Time = 90.0;
@@ -136,16 +136,13 @@ impl Run<'_> {
                 self.power_on(number)
             }
             Action::FullDisk => {
-                host.fill_disk()?;
-                // The database has free pages for the first few leases.
-                let fillers =
-                    Vec::from_iter((0..MAX_FILLERS).map_while(|it| host.pod(&format!("fill{index}-{it}")).ok()));
+                let fillers = exhaust_disk(host, index)?;
                 run_pod(Role::Web)?;
                 host.free_disk()?;
-                for it in 0..=fillers.len() {
-                    self.insist(step, || host.cni().delete(&host.sandbox(&format!("fill{index}-{it}"))))?;
-                }
-                fillers.iter().try_for_each(|pod| Ok(meshwork_sys::netns::remove(pod.namespace().name())?))
+                fillers.iter().try_for_each(|name| {
+                    self.insist(step, || host.cni().delete(&host.sandbox(name)))?;
+                    Ok(meshwork_sys::netns::remove(&lab.name().pod(host.number(), name))?)
+                })
             }
             Action::ReadOnlyDisk => {
                 host.fail_disk()?;
@@ -188,7 +185,8 @@ impl Run<'_> {
         self.network.boot(number)?;
         self.node(number).start_daemon()?;
         self.node(number).start_controller()?;
-        self.runtime(number).power_on()
+        self.runtime(number).power_on();
+        Ok(())
     }
 
     /// Follows the manual's procedure for a running, dead or compromised host, and joins a new machine at its address.
@@ -279,4 +277,19 @@ impl Run<'_> {
             Break::LeakRoutingRule => self.network.sh(number, "ip rule add from 192.0.2.1 lookup 99"),
         }
     }
+}
+
+/// Fills the disk, and then the database's free pages with idle pods. Returns their names.
+fn exhaust_disk(host: &Host, step: usize) -> Result<Vec<String>> {
+    let (mut names, mut refusals) = (Vec::new(), 0);
+    // The daemon frees some space after a failed write.
+    while refusals < 3 && names.len() < MAX_FILLERS {
+        if names.is_empty() || refusals > 0 {
+            host.fill_disk()?;
+        }
+        let name = format!("fill{step}-{}", names.len());
+        refusals = if host.pod(&name).is_ok() { 0 } else { refusals + 1 };
+        names.push(name);
+    }
+    Ok(names)
 }

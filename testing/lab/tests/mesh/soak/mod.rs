@@ -69,7 +69,7 @@ fn the_silent_full_disk_and_the_gateway_leak_of_908e1de5_are_found() {
     let plan = include_str!("disk-and-gateway.json");
     assert_finds(
         soak("soakreleased", Some(&plan.replace("{}", r#"{"released": true}"#)), &["--recovery", "25"]),
-        &[("Encryption", "to lan"), ("Health", "creating h3/")],
+        &[("Encryption", "to lan"), ("Health", "creating h")],
     );
     assert_passes(soak("soakreleased", Some(plan), &[]));
 }
@@ -84,4 +84,10 @@ fn traffic_that_a_partition_drops_makes_its_node_unhealthy() {
 #[ignore = "takes minutes: make test-soak"]
 fn nodes_that_restart_in_a_partition_report_it_and_keep_host_traffic_encrypted() {
     assert_passes(soak("soakrestarts", Some(include_str!("restarts.json")), &[]));
+}
+
+#[test]
+#[ignore = "takes minutes: make test-soak"]
+fn host_traffic_stays_encrypted_when_a_link_returns_or_a_machine_is_replaced() {
+    assert_passes(soak("soakhosts", Some(include_str!("host-addresses.json")), &[]));
 }

@@ -7,8 +7,9 @@ use super::{Check, Violation};
 use crate::faults::soak::history::{Arrival, Flow, History, Method, Role, Time};
 use crate::faults::soak::plan::Plan;
 
-/// A node that is healthy this many seconds after a policy edit must enforce it.
+/// This many seconds after a policy edit, a node must enforce it or have a status with one of the excuses.
 const EDIT_DELAY: Time = 10.0;
+const EXCUSES: [&str; 2] = ["mesh-npc", "cannot get /v1/status"];
 
 /// The verdict while `Db` admits the role `admitted`.
 fn permits(from: Role, to: Role, admitted: Role) -> bool {
@@ -46,7 +47,10 @@ pub(super) fn forbidden_arrivals(history: &History) -> Vec<Violation> {
         let (from, to) = (&history.endpoints[flow.from], &history.endpoints[*receiver]);
         let statuses = to.host.map_or(&[][..], |host| history.statuses_of(host));
         let earlier = &statuses[..statuses.partition_point(|status| status.time.end < marker.sent)];
-        let healthy_at = earlier.iter().rfind(|status| status.error.is_none()).map_or(0.0, |status| status.time.start);
+        let healthy_at = earlier
+            .iter()
+            .rfind(|status| status.error.as_deref().is_none_or(|error| !EXCUSES.iter().any(|it| error.contains(it))))
+            .map_or(0.0, |status| status.time.start);
         let may_be_enforced = healthy_at - EDIT_DELAY..*time;
         let is_permitted =
             admitted_during(history, &may_be_enforced).any(|admitted| permits(from.role, to.role, admitted));
@@ -60,7 +64,10 @@ pub(super) fn plaintext(plan: &Plan, history: &History) -> Vec<Violation> {
         let (flow, _) = history.flows.get(marker.flow)?;
         let (from, to) = history.ends(flow);
         let allows = |host: Option<u16>| host.is_some_and(|host| plan.host(host).allows_plaintext);
-        let is_permitted = to.role == Role::Outside || allows(from.host) && allows(to.host);
+        // An address can have moved to another host by the time of a retransmission.
+        let mut arrivals = history.arrivals.iter().filter(|arrival| arrival.marker == *marker);
+        let is_permitted = to.role == Role::Outside
+            || allows(from.host) && (allows(to.host) || arrivals.any(|it| allows(history.endpoints[it.receiver].host)));
         (!is_permitted).then(|| (format!("{} was readable on the underlay", history.describe(flow)), marker.sent))
     });
     let mut violations = summarize(Check::Encryption, leaked);

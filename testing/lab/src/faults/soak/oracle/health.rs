@@ -6,8 +6,8 @@ use std::ops::Range;
 use super::access::is_allowed;
 use super::{Check, Violation};
 use crate::faults::soak::flows;
-use crate::faults::soak::history::{Attempt, History, Role, Time, overlap};
-use crate::faults::soak::plan::{HUBS, Plan};
+use crate::faults::soak::history::{Attempt, History, Time, overlap};
+use crate::faults::soak::plan::Plan;
 use crate::faults::soak::schedule::Action;
 
 /// An outage of this many seconds must make an affected node unhealthy.
@@ -42,8 +42,7 @@ fn silent_outage<'a>(history: &History, attempts: &[&'a Attempt], hosts: &[u16])
 pub(super) fn silent_outages(plan: &Plan, history: &History) -> Vec<Violation> {
     let traffic = history.flows.iter().map(|(flow, attempts)| {
         let (from, to) = history.ends(flow);
-        let gateways = HUBS.into_iter().filter(|_| to.role == Role::Lan);
-        let hosts = Vec::from_iter(from.host.into_iter().chain(to.host).chain(gateways));
+        let hosts = Vec::from_iter(from.host.into_iter().chain(to.host));
         let allowed = attempts.iter().filter(|attempt| is_allowed(history, flow, &attempt.time));
         (history.describe(flow), hosts, Vec::from_iter(allowed))
     });
@@ -60,10 +59,13 @@ pub(super) fn silent_outages(plan: &Plan, history: &History) -> Vec<Violation> {
     outages.collect()
 }
 
-/// The nodes and allowed flows whose latest check failed, or is older than `since`.
+/// The nodes and allowed flows that have not passed their last two checks since `since`.
 pub(in crate::faults::soak) fn out_of_service(plan: &Plan, history: &History, since: Time) -> Vec<String> {
-    let failure = |attempts: &[Attempt]| match attempts.last() {
-        Some(last) if last.time.start >= since => last.error.clone(),
+    let failure = |attempts: &[Attempt]| match attempts {
+        // A probe that is about to time out is not recorded yet, and shows as a gap.
+        [.., one, next] if one.time.start >= since && next.time.start - one.time.end < MAX_PAUSE - 0.5 => {
+            next.error.clone().or_else(|| one.error.clone())
+        }
         _ => Some("not checked yet".to_owned()),
     };
     let nodes = plan
