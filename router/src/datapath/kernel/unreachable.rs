@@ -89,7 +89,7 @@ impl UnansweredTraffic {
             match counts.replace([sent, received]) {
                 Some([_, before]) if received > before => *sent_at = [None; 2],
                 Some([before, _]) if sent > before => {
-                    *sent_at = [Some(now), sent_at[0].filter(|at| now < *at + HOLD_TIME)]
+                    *sent_at = [Some(now), sent_at[0].filter(|at| now < *at + HOLD_TIME)];
                 }
                 _ => {}
             }

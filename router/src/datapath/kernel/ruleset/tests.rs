@@ -39,7 +39,7 @@ const FEATURES: [(&str, Enable); 13] = [
     ("subnet routes", subnet_routes),
     ("isolated pools", isolated_pools),
     ("an unreachable peer with unknown prefixes", |node| {
-        node.features.unreachable = Arc::new([PeerId([9; 16])].into())
+        node.features.unreachable = Arc::new([PeerId([9; 16])].into());
     }),
     ("an unreachable peer", |node| node.features.unreachable = Arc::new([PEER].into())),
     ("migration", |node| node.perimeter.migrating_from = list("10.244.0.0/16 10.245.0.0/16 fd44::/56")),
