@@ -125,6 +125,15 @@ impl NodeAddresses {
             }
             record.addresses.iter().for_each(|address| claims.entry(*address).or_default().push(node));
         }
+        // A peer whose link has just returned may still publish no address of a family.
+        for (node, before) in &self.covered {
+            let still_encrypts = traffic.peers.get(node).is_some_and(|peer| peer.encrypts);
+            let Some(record) = self.records.get(node).filter(|_| still_encrypts) else { continue };
+            let is_lost = |old: &&IpAddr| record.addresses.iter().all(|new| new.is_ipv4() != old.is_ipv4());
+            for address in before.addresses.iter().filter(is_lost) {
+                claims.entry(*address).or_insert_with(|| vec![*node]);
+            }
+        }
         let mut duplicates = Vec::new();
         for (address, mut nodes) in claims {
             nodes.dedup();
