@@ -89,7 +89,7 @@ impl Host {
             Fault::new(code::RESERVED_INTERFACE_NAME, cause).with_remedy("rename it")
         });
         let (mtu, max) = (self.mtu, self.underlay.pod_mtu());
-        misnamed.chain((mtu > max).then(|| {
+        misnamed.chain((mtu > max && !self.addresses().is_empty()).then(|| {
             Fault::new(code::MTU_TOO_LARGE, format!("the pod MTU {mtu} is too large for the underlay"))
                 .with_remedy(format!("start meshd with --mtu {max} or less"))
         }))
@@ -109,6 +109,8 @@ mod tests {
             let mut host = Host::new(underlay(1500), (host_address(1), 6783).into(), 1400, false);
             assert!(!host.update(&mesh, underlay(1500)) && host.update(&mesh, underlay(1400)));
             assert_eq!((host.mtu(), host.faults().count()), expected);
+            host.update(&mesh, Underlay { addresses: vec![], ..underlay(1300) });
+            assert_eq!(host.faults().count(), 0, "a host whose link is down has no known MTU");
         }
     }
 }

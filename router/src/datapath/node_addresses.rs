@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use meshwork_api::fault::{Fault, code};
 use meshwork_wire::PeerId;
@@ -24,6 +24,9 @@ const MAX_FILE_BYTES: usize = 4 << 20;
 /// The number of peers that a fault names. It has no total, which would cause an event at every step of a rollout.
 const MAX_NAMED_PEERS: usize = 3;
 
+/// How long a new node assumes that a peer with its own address is the machine that it replaces. By then, that one is unreachable.
+const JOINING_TIME: Duration = Duration::from_secs(15);
+
 pub(crate) struct NodeAddresses {
     enabled: bool,
     /// `None` without node encryption.
@@ -36,6 +39,9 @@ pub(crate) struct NodeAddresses {
     /// The families in which this node has ever published an address.
     families: Vec<Ip>,
     has_synced: bool,
+    /// Whether node encryption covered no peer before this process, and [`JOINING_TIME`] has not passed since `synced_at`.
+    is_joining: bool,
+    synced_at: Option<Instant>,
     /// The peers of this cluster that node encryption does not cover.
     uncovered: Vec<PeerId>,
     /// The duplicate addresses that were last logged.
@@ -58,6 +64,8 @@ impl NodeAddresses {
         }
         Self {
             enabled,
+            is_joining: exempt_ports.is_some() && covered.is_empty(),
+            synced_at: None,
             exempt_ports,
             records: BTreeMap::new(),
             covered,
@@ -99,6 +107,12 @@ impl NodeAddresses {
         self.enabled && !self.has_synced
     }
 
+    /// Returns whether [`Self::desired`] may have changed.
+    pub(crate) fn poll_joined(&mut self, now: Instant) -> bool {
+        let is_due = self.has_synced && now >= *self.synced_at.get_or_insert(now) + JOINING_TIME;
+        is_due && std::mem::take(&mut self.is_joining)
+    }
+
     /// `None` if this node carries no host addresses.
     pub(crate) fn desired(&mut self, mesh: &Mesh) -> Option<NodeTraffic> {
         let own = self.records.get(&mesh.me())?;
@@ -137,6 +151,9 @@ impl NodeAddresses {
         let mut duplicates = Vec::new();
         for (address, mut nodes) in claims {
             nodes.dedup();
+            let encrypts = |node: &PeerId| traffic.peers.get(node).is_some_and(|peer| peer.encrypts);
+            let was_covered = |node: &PeerId| self.covered.get(node).is_some_and(|it| it.addresses.contains(&address));
+            let holder = nodes.iter().copied().find(was_covered).filter(|_| nodes.iter().all(encrypts));
             // A floating or reassigned address follows the live node. An undisputed one stays with a dead node.
             if nodes.len() > 1 {
                 nodes.retain(|node| *node == mesh.me() || !mesh.is_dead_or_unknown(*node));
@@ -145,10 +162,18 @@ impl NodeAddresses {
             if nodes.len() > 1 {
                 nodes.retain(|node| *node == mesh.me() || mesh.is_alive(*node));
             }
-            if let [node] = nodes[..] {
+            // A dispute among encrypting peers must not take an address out of the tunnel.
+            let owner = match (&nodes[..], holder) {
+                ([only], _) => Some(*only),
+                ([first, ..], Some(holder)) if !nodes.contains(&holder) => Some(*first),
+                _ => holder,
+            };
+            if let Some(node) = owner {
                 traffic.peers.get_mut(&node).map_or(&mut traffic.sources, |peer| &mut peer.addresses).push(address);
-            } else {
+            }
+            if nodes.len() != 1 {
                 duplicates.push(address);
+                traffic.lost_families.extend((self.is_joining && nodes.contains(&mesh.me())).then(|| Ip::of(address)));
             }
         }
         if own.encrypts && self.has_synced {
@@ -157,7 +182,7 @@ impl NodeAddresses {
             if duplicates.iter().any(|address| !self.duplicates.contains(address)) {
                 tracing::warn!(
                     ?duplicates,
-                    "node encryption does not cover addresses that several nodes have; make them unique"
+                    "node encryption may not cover addresses that several nodes have; make them unique"
                 );
             }
             self.duplicates = duplicates;
@@ -241,6 +266,35 @@ mod tests {
 
         net.join(2, &[]);
         assert_eq!(nodes.desired(&net.mesh).unwrap().peers, [].into(), "it has turned node encryption off");
+    }
+
+    #[test]
+    fn an_address_stays_covered_while_a_replacement_and_its_predecessor_claim_it() {
+        let mut net = Fixture::new(&[]);
+        let mut nodes = NodeAddresses::new(net.mesh.config(), Some(Vec::new()));
+        nodes.publish(net.now, &mut net.mesh.writer(), &[host_address(1)]);
+        let [old, new] = [2, 3].map(|number| net.join(number, &[]));
+        for peer in [old, new] {
+            net.publish::<Hosts>(peer, &(), &HostRecord { addresses: vec![host_address(2)], encrypts: true });
+            nodes.reload(&net.mesh, peer);
+            assert!(nodes.desired(&net.mesh).unwrap().encrypts_to(old));
+        }
+        net.unlink(old);
+        net.run(10);
+        assert!(nodes.desired(&net.mesh).unwrap().encrypts_to(new));
+    }
+
+    #[test]
+    fn a_new_node_whose_address_is_disputed_blocks_host_traffic_for_a_limited_time() {
+        let mut net = Fixture::new(&[]);
+        let (mut nodes, rival) = (NodeAddresses::new(net.mesh.config(), Some(Vec::new())), net.join(2, &[]));
+        net.mesh.neighbour_synced();
+        nodes.publish(net.now, &mut net.mesh.writer(), &[host_address(1)]);
+        net.publish::<Hosts>(rival, &(), &HostRecord { addresses: vec![host_address(1)], encrypts: true });
+        nodes.reload(&net.mesh, rival);
+        assert!(nodes.desired(&net.mesh).unwrap().lost_families == [Ip::V4]);
+        assert_eq!([0, 1, 2].map(|periods| nodes.poll_joined(net.now + JOINING_TIME * periods)), [false, true, false]);
+        assert!(nodes.desired(&net.mesh).unwrap().lost_families.is_empty());
     }
 
     #[test]

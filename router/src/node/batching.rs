@@ -32,11 +32,13 @@ pub(super) struct Pacing {
     pub(super) throttle: Throttle,
     pub(super) allocator: Batch,
     pub(super) datapath: Batch,
+    /// The datapath waits for neither its batch nor the throttle.
+    pub(super) is_urgent: bool,
 }
 
 impl Pacing {
     pub(super) fn new(now: Instant) -> Self {
-        Self { throttle: Throttle::new(now), allocator: Batch::default(), datapath: Batch::default() }
+        Self { throttle: Throttle::new(now), allocator: Batch::default(), datapath: Batch::default(), is_urgent: false }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {

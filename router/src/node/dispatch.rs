@@ -146,7 +146,7 @@ impl Node {
                 }
             }
             SecretStatuses::ID => self.io.keyring_peers_changed.insert(origin),
-            Ring::ID => self.addresses.feed.ring_changed(origin),
+            Ring::ID => self.ring_changed(origin),
             FreeSpace::ID | WitnessSets::ID | Seeds::ID | BoundRanges::ID => self.addresses.feed.member_changed(origin),
             SmallBlockSupport::ID => {
                 self.addresses.small_blocks.peer_changed(&self.mesh, origin);
@@ -179,11 +179,18 @@ impl Node {
         }
     }
 
+    fn ring_changed(&mut self, peer: PeerId) {
+        self.addresses.feed.ring_changed(peer);
+        let withdrawals = self.paths.claimed.withdrawals();
+        self.dirty.paths |= self.paths.ring_changed(&self.mesh, peer);
+        self.pacing.is_urgent |= self.paths.claimed.withdrawals() != withdrawals;
+    }
+
     /// A peer was admitted, refused or revoked, so other entries of it may count than before.
     fn admission_changed(&mut self, now: Instant, peer: PeerId) {
         // A refused peer loses its routes without waiting for a batch.
         self.dirty.overlay |= self.mesh.trust().excludes(peer);
-        self.addresses.feed.ring_changed(peer);
+        self.ring_changed(peer);
         self.addresses.small_blocks.peer_changed(&self.mesh, peer);
         self.node_addresses.reload(&self.mesh, peer);
         self.subnets.reload(&self.mesh, peer);
@@ -468,7 +475,7 @@ impl Node {
     pub(super) fn configure_native(&mut self, now: Instant, view: &View) {
         if self.paths.native.is_enabled() {
             let (holders, addresses, mtu) = (self.floating.holders(), self.host.addresses(), self.host.mtu());
-            let inputs = native::Inputs { view, holders: &holders, addresses, mtu };
+            let inputs = native::Inputs { view, claimed: &self.paths.claimed, holders: &holders, addresses, mtu };
             self.paths.native.configure(now, &mut self.mesh.writer(), inputs, &mut self.io.netlink);
         }
     }

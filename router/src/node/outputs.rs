@@ -17,7 +17,9 @@ use crate::{datapath, dns, ipam};
 impl Node {
     /// Updates this node's record, the allocator, the tunnel and the kernel, in that order, as far as they are due.
     pub(super) fn reconcile(&mut self, now: Instant) {
-        if now < self.pacing.throttle.ready_at() {
+        if std::mem::take(&mut self.pacing.is_urgent) {
+            self.pacing.datapath.schedule(now);
+        } else if now < self.pacing.throttle.ready_at() {
             return;
         }
         let (start, passes) = (Instant::now(), self.work.reconciliations);
@@ -91,6 +93,7 @@ impl Node {
             self.update_dns_clients();
             features.native = self.paths.native.flush(&self.paths.vxlan).map(Arc::new);
             features.unreachable = self.paths.monitor.unreachable();
+            features.block_withdrawals = self.paths.claimed.withdrawals();
             features.tcp_listener = self.fallback.listening();
             self.io.kernel.submit(Desired { overlay: self.overlay(), features });
             self.subscriptions.links_changed();
@@ -211,6 +214,7 @@ impl Node {
             let paths = self.paths().paths;
             self.dirty.paths |= self.paths.tunnel_peers.paths_sampled(now, &paths);
             self.dirty.overlay |= self.paths.monitor.update(&self.mesh, paths, self.host.mtu());
+            self.dirty.paths |= self.node_addresses.poll_joined(now);
             self.dirty.overlay |= self.paths.monitor.update_unreachable(now, &self.mesh);
             let (kernel, ipam) = (self.io.kernel.health(), self.ipam_summary());
             let (ready, faults) = (self.is_ready(&kernel, &ipam), self.faults(&kernel, &ipam));
@@ -250,7 +254,15 @@ impl Node {
         let dns = self.io.dns.as_ref().map(|dns| dns.addresses()).unwrap_or_default();
         // A saved holder that gossip does not know yet stays out, so that its inherited routes are kept.
         let holders = self.floating.holders();
-        let peers = mesh.active().map(|peer| (peer.id, holders.apply(peer.id, prefixes_of(config, &view, peer.id))));
+        let clear = self.paths.vxlan.desired(mesh, &view, self.host.addresses());
+        let peers = mesh.active().map(|peer| {
+            let mut prefixes = prefixes_of(config, &view, peer.id);
+            if clear.as_ref().is_some_and(|clear| clear.peers.contains_key(&peer.id)) {
+                // The rest follows the range's route into the tunnel.
+                prefixes = self.paths.claimed.restrict(peer.id, prefixes);
+            }
+            (peer.id, holders.apply(peer.id, prefixes))
+        });
         Arc::new(Overlay {
             range4: config.range4,
             range6: config.range6,
@@ -265,7 +277,7 @@ impl Node {
             exposed: self.host.is_exposed(),
             mtu: self.host.mtu(),
             narrow: self.paths.monitor.reduced_mtus(mesh, &self.paths.vxlan, self.host.mtu()),
-            clear: self.paths.vxlan.desired(mesh, &view, self.host.addresses()),
+            clear,
             services: self.registry.frontends(),
             dns_only: dns::dedicated_addresses(config, &dns),
             dns_by_tun: config.dns_host,

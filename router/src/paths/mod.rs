@@ -4,11 +4,13 @@
 //! - [`endpoints`]: the addresses that this node advertises, including those behind NAT
 //! - [`vxlan_peers`], [`vxlan`], [`probe_socket`]: which peers use VXLAN, and the probes that validate it
 //! - [`native`]: routing without encapsulation, where the underlay delivers pod addresses
+//! - [`claimed_blocks`]: the addresses for which those two may be used
 //! - [`report`], [`monitor`]: paths in the API and in events
 //! - [`delay`]: the extra time that a peer behind a slow link needs
 //! - [`self_test`], [`capture`]: checks that traffic leaves the host encrypted
 
 mod capture;
+mod claimed_blocks;
 pub(crate) mod delay;
 pub(crate) mod endpoints;
 pub(crate) mod monitor;
@@ -27,7 +29,9 @@ use std::time::Instant;
 use meshwork_api::fault::Fault;
 use meshwork_sys::netlink::Netlink;
 use meshwork_tunnel::PathStatus;
+use meshwork_wire::PeerId;
 
+use self::claimed_blocks::ClaimedBlocks;
 use self::endpoints::Endpoints;
 use self::monitor::PathMonitor;
 use self::native::NativeRouting;
@@ -44,6 +48,7 @@ pub(crate) struct Paths {
     pub(crate) tunnel_peers: TunnelPeers,
     pub(crate) vxlan: VxlanPeers,
     pub(crate) native: NativeRouting,
+    pub(crate) claimed: ClaimedBlocks,
     pub(crate) monitor: PathMonitor,
     pub(crate) self_test: SelfTest,
 }
@@ -57,9 +62,16 @@ impl Paths {
             tunnel_peers: TunnelPeers::default(),
             vxlan: VxlanPeers::new(now, mesh, vxlan_paths.unwrap_or_default()),
             native: NativeRouting::start(now, mesh, native_routing, netlink),
+            claimed: ClaimedBlocks::default(),
             monitor: PathMonitor::default(),
             self_test: SelfTest::new(now),
         }
+    }
+
+    /// Returns whether a peer's new ring entries change any path.
+    pub(crate) fn ring_changed(&mut self, mesh: &Mesh, peer: PeerId) -> bool {
+        let is_mixed = || self.vxlan.is_allowed(peer) && mesh.active().any(|other| !self.vxlan.is_allowed(other.id));
+        self.claimed.reload(mesh, peer, is_mixed)
     }
 
     pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {

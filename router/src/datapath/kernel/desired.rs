@@ -49,6 +49,8 @@ pub(crate) struct Features {
     pub(crate) tcp_listener: Option<SocketAddr>,
     /// The peers whose traffic is counted because gossip cannot reach them.
     pub(crate) unreachable: Arc<BTreeSet<PeerId>>,
+    /// Rises whenever a block must leave an unencrypted path.
+    pub(crate) block_withdrawals: u64,
 }
 
 impl Desired {
@@ -57,6 +59,7 @@ impl Desired {
         let is_kept = |path| self.features.native.as_ref().is_some_and(|native| native.paths.contains(path));
         self.overlay.withdraws_vxlan_path_of(&before.overlay)
             || !before.features.native.iter().flat_map(|native| &native.paths).all(is_kept)
+            || self.features.block_withdrawals != before.features.block_withdrawals
             || (self.overlay.own4, self.overlay.own6) != (before.overlay.own4, before.overlay.own6)
     }
 }

@@ -1,5 +1,6 @@
 //! What the settings, records and routes allow with each peer, before any probe.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -17,11 +18,13 @@ use crate::datapath::prefixes::subtract_all;
 use crate::floating::Holders;
 use crate::ipam::allocator::View;
 use crate::ipam::owners::prefixes_of;
+use crate::paths::claimed_blocks::ClaimedBlocks;
 
 /// The state of other components that native routing depends on.
 #[derive(Clone, Copy)]
 pub(crate) struct Inputs<'a> {
     pub(crate) view: &'a View,
+    pub(crate) claimed: &'a ClaimedBlocks,
     pub(crate) holders: &'a Holders,
     /// The host's underlay addresses.
     pub(crate) addresses: &'a [IpAddr],
@@ -32,7 +35,11 @@ pub(crate) struct Inputs<'a> {
 impl Inputs<'_> {
     /// A node's aggregated prefixes, with the floating addresses that it holds.
     pub(super) fn owned(&self, config: &Config, node: PeerId) -> Vec<IpNet> {
-        IpNet::aggregate(&Vec::from_iter(self.holders.apply(node, prefixes_of(config, self.view, node))))
+        self.with_floating(node, prefixes_of(config, self.view, node))
+    }
+
+    fn with_floating(&self, node: PeerId, prefixes: BTreeSet<IpNet>) -> Vec<IpNet> {
+        IpNet::aggregate(&Vec::from_iter(self.holders.apply(node, prefixes)))
     }
 
     /// The addresses that are not delivered on a node even if they lie in its prefixes.
@@ -61,7 +68,8 @@ impl Terms {
         (peer, record, offer): (PeerId, &PeerRecord, NativeRecord),
         pairs: &[(IpAddr, IpAddr)],
     ) -> Self {
-        let (owned, holes) = (inputs.owned(config, peer), inputs.holes(peer, &record.ranges));
+        let claimed = inputs.claimed.restrict(peer, prefixes_of(config, inputs.view, peer));
+        let (owned, holes) = (inputs.with_floating(peer, claimed), inputs.holes(peer, &record.ranges));
         let offer = offer.checked(&owned);
         let mut links: Vec<Link> = pairs.iter().filter_map(|pair| underlay.link(*pair, &offer)).collect();
         // A shared link needs no routes in the underlay.

@@ -56,7 +56,9 @@ impl Host {
     /// If the disk was not filled.
     pub fn free_disk(&self) -> Result<()> {
         let path = self.state().join(FILLER);
-        fs::remove_file(&path).map_err(Error::io(format!("remove {}", path.display())))
+        // Without the sync, a power cut would bring the file back.
+        let removed = fs::remove_file(&path).and_then(|()| File::open(self.state())?.sync_all());
+        removed.map_err(Error::io(format!("remove {}", path.display())))
     }
 
     /// Injects a file system error, which makes the disk read-only even for open files.

@@ -7,6 +7,7 @@ use meshwork_api::model::{EncryptionTestResult, Path, PathKind, Paths, PeerState
 use meshwork_lab::pcap::{Packet, contains};
 use meshwork_lab::switching;
 use meshwork_lab::{Host, Lab, Ping, Pod, Progress, eventually, figure, took, took_within};
+use serde_json::json;
 
 use crate::support::{finish_capture, wait_for_ping};
 
@@ -240,6 +241,36 @@ fn encryption_is_changed_by_takeovers_without_losing_a_packet() {
 }
 
 /// Waits for this result of the node's encryption self-test.
+#[test]
+fn a_block_whose_new_owner_is_unknown_does_not_take_the_vxlan_path_of_its_former_owner() {
+    let lab = Lab::build("clearformer").unwrap().hosts(3).flags(1, OFF).flags(2, OFF).up().unwrap();
+    let (first, second) = (lab.host(1), lab.host(2));
+    let (client, control) = (first.pod("client").unwrap(), second.pod("control").unwrap());
+    let moved = [10, 39, 7, 9].into();
+    let interface = || meshwork_lab::native::interface(first, client.ipv4()?, moved);
+    // The address passes through all nodes. The first one stores only that it went to the second.
+    for (host, expected) in lab.hosts().iter().zip(["mw", "meshwork-vx", "meshwork0"]) {
+        let (pod, cni) = (host.pod("holder").unwrap(), host.cni().with_args(json!({ "cni": { "ips": [moved] } })));
+        cni.delete(pod.sandbox()).unwrap();
+        assert!(cni.add(pod.sandbox()).unwrap().contains(&moved));
+        eventually(DEADLINE, expected, || {
+            interface()
+                .map(|name| if name.starts_with(expected) { Progress::Done(()) } else { Progress::Missing(name) })
+        })
+        .unwrap();
+        cni.delete(pod.sandbox()).unwrap();
+    }
+    lab.hosts().iter().try_for_each(Host::kill).unwrap();
+    [first, second].into_iter().try_for_each(Host::start).unwrap();
+    // A new pod's routes are installed after those that the restarted daemon derives from the ring.
+    first.meshctl(&["status", "--wait"]).unwrap();
+    wait_for_kind(first, "h2", PathKind::Vxlan);
+    let later = first.pod("later").unwrap();
+    wait_for_ping(&later, &control);
+    assert!(is_plaintext(&lab, &later, &control));
+    assert_eq!(interface().unwrap(), "meshwork0");
+}
+
 fn wait_for_wire(host: &Host, seen: EncryptionTestResult) {
     eventually(DEADLINE, &format!("{seen:?} on the wire"), || {
         let status: Status = host.get("/v1/status")?;

@@ -28,7 +28,7 @@ pub(crate) struct NodeTraffic {
     pub(crate) own: Vec<IpAddr>,
     /// Those that peers accept as sources.
     pub(crate) sources: Vec<IpAddr>,
-    /// The families in which this node has had an address and now has none, as while its link is down.
+    /// The families in which this node is about to have a source again: its link is down, or its predecessor still claims the address.
     pub(crate) lost_families: Vec<Ip>,
     /// The peers that take part, with their valid addresses. `encrypts` is set if both sides do.
     pub(crate) peers: BTreeMap<PeerId, HostRecord>,

@@ -18,7 +18,7 @@ mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{BufReader, Read};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -200,8 +200,8 @@ fn list(counts: &BTreeMap<String, usize>) -> String {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let value =
-        File::open(path).and_then(|file| Ok(serde_json::from_reader(BufReader::new(file.take(MAX_FILE_BYTES)))?));
+    let text = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_FILE_BYTES)));
+    let value = text.and_then(|text| Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?));
     value.map_err(Error::io(format!("read {}", path.display())))
 }
 
