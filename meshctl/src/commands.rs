@@ -12,8 +12,8 @@ use meshwork_api::netcheck::{Netcheck, Udp};
 use serde::Serialize;
 
 use crate::cli::{
-    CheckCommand, Cli, ClusterCommand, Command, EncryptionCommand, Global, IpamCommand, PeerArg, PeerCommand,
-    PolicyCommand, SecretCommand, Topic,
+    CheckCommand, Cli, ClusterCommand, Command, EncryptionCommand, Global, IpamCommand, NodeCommand, PeerArg,
+    PeerCommand, PolicyCommand, RouteCommand, SecretCommand, Topic,
 };
 use crate::output::{print, text_to_stdout};
 use crate::resource::{self, Resource};
@@ -32,45 +32,38 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Status { topic: None } => show(global, &client, table::status),
         Command::Status { topic: Some(Topic::Targets) } => targets(global, &client),
         Command::Status { topic: Some(Topic::Dns) } => dns::run(global, &client, None),
+        Command::Status { topic: Some(Topic::Peers) } => peer(global, &client, &PeerCommand::List),
+        Command::Status { topic: Some(Topic::Connections) } => peer(global, &client, &PeerCommand::Connections),
         Command::Ps { names } => done(print(global.output, &pods::list(&client, names)?, table::pods)),
         Command::Check { command: CheckCommand::Install { flags } } => install::check(global, &client, flags),
-        Command::Peers | Command::Status { topic: Some(Topic::Peers) } => show(global, &client, table::peers),
-        Command::Peer { command: PeerCommand::Remove(arguments) } | Command::Rmpeer(arguments) => {
-            done(arguments.peers.iter().try_for_each(|peer| remove::remove(global, &client, peer, arguments.force)))
-        }
-        Command::Peer { command: PeerCommand::Revoke(arguments) } => crate::revoke::revoke(global, &client, arguments),
-        Command::Clusters => show(global, &client, table::clusters),
+        Command::Node { command } => node(global, &client, command),
+        Command::Peer { command } => peer(global, &client, command),
+        Command::Cluster { command: ClusterCommand::List } => show(global, &client, table::clusters),
         Command::Cluster { command: ClusterCommand::Remove { name } } => cluster::remove(global, &client, name),
         Command::Cluster { command: ClusterCommand::Admit { name } } => {
             post(global, &client, "/v1/clusters/admit", &ClusterName { name: name.clone() })
         }
-        Command::Connections | Command::Status { topic: Some(Topic::Connections) } => {
-            show(global, &client, table::connections)
-        }
-        Command::Paths => show(global, &client, table::paths),
-        Command::Ping(arguments) => crate::ping::run(global, &client, arguments),
-        Command::Netcheck => {
+        Command::Check { command: CheckCommand::Underlay } => {
             let report: Netcheck = client.post("/v1/netcheck", &Done {})?;
             print(global.output, &report, table::netcheck)?;
             Ok(report.udp != Udp::Blocked)
         }
         Command::Trace(arguments) => crate::trace::run(global, arguments),
-        Command::Floating => show(global, &client, table::floating),
+        Command::Ipam { command: Some(IpamCommand::Floating) } => show(global, &client, table::floating),
         Command::Pool { command } => crate::pool::run(global, &client, command.as_ref()),
-        Command::Bgp => show(global, &client, table::bgp),
-        Command::Routes => show(global, &client, table::routes),
+        Command::Route { command: RouteCommand::Bgp } => show(global, &client, table::bgp),
+        Command::Route { command: RouteCommand::List } => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
         Command::Token(command) => done(crate::token::run(global, &client, command)),
-        Command::Invite(arguments) => done(invite::invite(&client, arguments)),
+        Command::Cluster { command: ClusterCommand::Invite(arguments) } => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),
-        Command::Map { file } => map::map(global, &client, file.as_deref()),
         Command::Ui(arguments) => done(crate::ui::run(global, &client, arguments)),
         Command::Report(arguments) => done(crate::report::run(global, &client, arguments)),
-        Command::Connectivity { command } => crate::connectivity::run(global, &client, command),
+        Command::Check { command: CheckCommand::Connectivity(arguments) } => {
+            crate::connectivity::run(global, &client, arguments)
+        }
         Command::Flows(arguments) => crate::flows::run(global, &client, arguments),
-        Command::Multicast => show(global, &client, table::multicast),
-        Command::Drain { cancel: false } => drain::drain(global, &client),
-        Command::Drain { cancel: true } => drain::cancel(global, &client),
+        Command::Route { command: RouteCommand::Multicast } => show(global, &client, table::multicast),
         Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),
         Command::Ipam { command: Some(IpamCommand::Check) } => show(global, &client, table::findings),
         Command::Ipam { command: Some(IpamCommand::Reclaim { dry_run }) } => {
@@ -78,8 +71,6 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             done(print(global.output, &reclaimed, table::reclaimed))
         }
         Command::Ipam { .. } | Command::Status { topic: Some(Topic::Ipam) } => show(global, &client, table::ipam),
-        Command::Events { watch: true } => events::watch(&client, global),
-        Command::Events { watch: false } => done(events::list(&client, global.output)),
         Command::Attach(arguments) => {
             let lease = pods::attach_namespace(&client, arguments)?;
             resolver::write(&lease)?;
@@ -90,19 +81,6 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             resolver::remove(&client, &detached.netns)?;
             done(print(global.output, &detached, |detached, _| table::addresses(&detached.addresses)))
         }
-        Command::Connect { address } => connect::connect(global, &client, address),
-        Command::Forget { address } => {
-            post(global, &client, "/v1/forget", &Target { address: address.clone(), passing: false })
-        }
-        Command::Peer { command: PeerCommand::Encryption(EncryptionCommand::Force(peer)) } | Command::Seal(peer) => {
-            force_encryption(global, &client, peer, true)
-        }
-        Command::Peer { command: PeerCommand::Encryption(EncryptionCommand::Auto(peer)) } | Command::Unseal(peer) => {
-            force_encryption(global, &client, peer, false)
-        }
-        Command::Expose => expose(global, &client, "/v1/expose"),
-        Command::Hide => expose(global, &client, "/v1/hide"),
-        Command::Log { filter } => post(global, &client, "/v1/log", &LogFilter { filter: filter.clone() }),
         Command::Dns { command } => dns::run(global, &client, command.as_ref()),
         Command::Policy { command: Some(PolicyCommand::Explain(arguments)) } => {
             policy::explain(global, &client, arguments)
@@ -112,7 +90,6 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
             policy::check(global.output, paths, *strict)
         }
         Command::Policy { .. } => policy::list(global, &client),
-        Command::Services => show(global, &client, table::services),
         Command::Service { command } => service::run(global, &client, command),
         Command::Secret { command: SecretCommand::Generate { file } } => done(secret::generate(file.as_deref())),
         Command::Secret { command: SecretCommand::Rotate(arguments) } => {
@@ -131,7 +108,39 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
     }
 }
 
-fn show<A: Resource>(
+fn node(global: &Global, client: &Client, command: &NodeCommand) -> anyhow::Result<bool> {
+    match command {
+        NodeCommand::Events { watch: true } => events::watch(client, global),
+        NodeCommand::Events { watch: false } => done(events::list(client, global.output)),
+        NodeCommand::Log { filter } => post(global, client, "/v1/log", &LogFilter { filter: filter.clone() }),
+        NodeCommand::Drain { cancel: false } => drain::drain(global, client),
+        NodeCommand::Drain { cancel: true } => drain::cancel(global, client),
+        NodeCommand::Expose => expose(global, client, "/v1/expose"),
+        NodeCommand::Hide => expose(global, client, "/v1/hide"),
+    }
+}
+
+fn peer(global: &Global, client: &Client, command: &PeerCommand) -> anyhow::Result<bool> {
+    match command {
+        PeerCommand::List => show(global, client, table::peers),
+        PeerCommand::Connections => show(global, client, table::connections),
+        PeerCommand::Paths => show(global, client, table::paths),
+        PeerCommand::Ping(arguments) => crate::ping::run(global, client, arguments),
+        PeerCommand::Map { file } => map::map(global, client, file.as_deref()),
+        PeerCommand::Connect { address } => connect::connect(global, client, address),
+        PeerCommand::Forget { address } => {
+            post(global, client, "/v1/forget", &Target { address: address.clone(), passing: false })
+        }
+        PeerCommand::Remove(arguments) => {
+            done(arguments.peers.iter().try_for_each(|peer| remove::remove(global, client, peer, arguments.force)))
+        }
+        PeerCommand::Revoke(arguments) => crate::revoke::revoke(global, client, arguments),
+        PeerCommand::Encryption(EncryptionCommand::Force(peer)) => force_encryption(global, client, peer, true),
+        PeerCommand::Encryption(EncryptionCommand::Auto(peer)) => force_encryption(global, client, peer, false),
+    }
+}
+
+pub(crate) fn show<A: Resource>(
     global: &Global,
     client: &Client,
     table: impl FnOnce(&A, Width) -> String,

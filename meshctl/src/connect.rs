@@ -1,4 +1,4 @@
-//! `meshctl connect`: adds a dial target and optionally waits for a connection.
+//! `meshctl peer connect`: adds a dial target and optionally waits for a connection.
 
 use std::thread;
 use std::time::{Duration, Instant};

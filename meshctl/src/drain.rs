@@ -1,4 +1,4 @@
-//! `meshctl drain`: transfers this node's address blocks to its peers and reports progress.
+//! `meshctl node drain`: transfers this node's address blocks to its peers and reports progress.
 
 use std::time::{Duration, Instant};
 

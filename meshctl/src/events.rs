@@ -1,4 +1,4 @@
-//! `meshctl events`: lists or follows the daemon's events.
+//! `meshctl node events`: lists or follows the daemon's events.
 
 use std::ops::ControlFlow;
 

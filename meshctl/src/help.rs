@@ -6,30 +6,14 @@ use clap::builder::Styles;
 use crate::cli::Command;
 
 /// `scripts/man-pages` and the reference generator find subcommands under headings that end with "commands:".
-const GROUPS: [(&str, &[&str]); 6] = [
-    ("Setup", &["check", "join", "token", "invite", "leave", "secret", "migrate"]),
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Setup", &["join", "leave", "migrate"]),
+    ("Container", &["attach", "detach", "ps"]),
+    ("Diagnostic", &["status", "check", "trace", "flows", "ui", "report"]),
     (
-        "Diagnostic",
-        &[
-            "status",
-            "peers",
-            "connections",
-            "paths",
-            "ping",
-            "netcheck",
-            "connectivity",
-            "trace",
-            "events",
-            "flows",
-            "map",
-            "ui",
-            "report",
-            "log",
-        ],
+        "Management",
+        &["node", "peer", "cluster", "token", "secret", "ipam", "pool", "route", "dns", "service", "policy"],
     ),
-    ("Peer and cluster", &["connect", "forget", "peer", "rmpeer", "drain", "clusters", "cluster"]),
-    ("Pod and address", &["ps", "attach", "detach", "expose", "hide", "ipam", "pool", "floating", "routes", "bgp"]),
-    ("DNS, service and policy", &["dns", "services", "service", "policy", "multicast"]),
     ("Other", &["version", "completion"]),
 ];
 
@@ -37,8 +21,8 @@ const EXAMPLES: &[&str] = &[
     "join                                   # create a mesh",
     "token create > token                   # create a join token",
     "join --token-file token                # join with it on another host",
-    "attach web                             # attach a container",
-    "connections                            # find out why a peer does not connect",
+    "attach web                             # attach a Docker container",
+    "peer connections                       # find out why a peer does not connect",
     "policy explain shop/web shop/db 5432   # find out why a connection is dropped",
     "peer remove node-3                     # recover a dead node's addresses",
     "help peer remove                       # show the help of a command",
@@ -55,7 +39,7 @@ pub(crate) fn template() -> String {
         text += &format!("\n{}\n", heading(&format!("{task} commands")));
         for name in names {
             let about = all.find_subcommand(name).and_then(clap::Command::get_about).cloned().unwrap_or_default();
-            text += &format!("  {literal}{name:<12}{literal:#}  {about}\n");
+            text += &format!("  {literal}{name:<10}{literal:#}  {about}\n");
         }
     }
     let (options, exit_codes) = (heading("Options"), heading("Exit codes"));

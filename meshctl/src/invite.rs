@@ -1,6 +1,6 @@
-//! `meshctl invite`: prints an invitation with which hosts and clusters join this mesh.
+//! `meshctl cluster invite`: prints an invitation with which hosts and clusters join this mesh.
 //!
-//! `kubectl meshwork invite` runs this on one node, so hosts and clusters use the same format.
+//! `kubectl meshwork cluster invite` runs this on one node, so hosts and clusters use the same format.
 
 use std::path::PathBuf;
 

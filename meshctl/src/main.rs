@@ -67,8 +67,9 @@ fn main() -> ExitCode {
     if Path::new(&binary).file_name().is_some_and(|name| name == kubectl::NAME) {
         return kubectl::run(arguments);
     }
+    let arguments = cli::aliases::to_current(Vec::from_iter(std::env::args_os().skip(1)));
     // Exits with 2 on a usage error.
-    let cli: cli::Cli = meshwork_settings::parse();
+    let cli: cli::Cli = meshwork_settings::parse_from(std::env::args_os().take(1).chain(arguments));
     match commands::run(&cli) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => FAILURE.into(),

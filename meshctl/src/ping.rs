@@ -1,4 +1,4 @@
-//! `meshctl ping`: probes the data path to a peer.
+//! `meshctl peer ping`: probes the data path to a peer.
 
 use std::net::IpAddr;
 use std::thread;
@@ -93,7 +93,7 @@ fn line(PingReply { rtt_us, path, relays }: &PingReply) -> String {
 fn summary(PingSeries { sent, received, probes, .. }: &PingSeries) -> String {
     let times = || probes.iter().filter_map(|probe| probe.rtt_us);
     let Some((min, max)) = times().min().zip(times().max()) else {
-        return format!("{sent} sent, 0 received; run `meshctl netcheck` on both nodes\n");
+        return format!("{sent} sent, 0 received; run `meshctl check underlay` on both nodes\n");
     };
     let [min, mean, max] = [min, times().sum::<u64>() / *received as u64, max].map(round_trip);
     format!("{sent} sent, {received} received; RTT min {min}, mean {mean}, max {max}\n")

@@ -33,13 +33,13 @@ pub(crate) fn revoke(global: &Global, client: &Client, arguments: &RevokeArgumen
     if !started.dropped.is_empty() {
         let peers = names(&started.dropped);
         eprintln!(
-            "meshctl: warning: also withheld the new secret from members that are not in `meshctl peers`: {peers}; those that are yours need a new token"
+            "meshctl: warning: also withheld the new secret from members that are not in `meshctl peer list`: {peers}; those that are yours need a new token"
         );
     }
     let is_complete = rotation::finish(global, client, &started)?;
     let ids: Vec<String> = started.revoked.iter().map(|peer| peer.id.short()).collect();
     eprintln!(
-        "meshctl: check `meshctl peers` for nodes that you do not know, and reclaim the addresses with `meshctl peer remove --wait {}`",
+        "meshctl: check `meshctl peer list` for nodes that you do not know, and reclaim the addresses with `meshctl peer remove --wait {}`",
         ids.join(" ")
     );
     Ok(is_complete)

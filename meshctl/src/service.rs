@@ -20,16 +20,17 @@ pub(crate) struct ExportedPort {
     target: u16,
 }
 
-/// Sets or removes an export.
+/// Lists the services, or sets or removes an export.
 pub(crate) fn run(global: &Global, client: &Client, command: &ServiceCommand) -> anyhow::Result<bool> {
     let (name, record) = match command {
+        ServiceCommand::List => return crate::commands::show(global, client, crate::table::services),
         ServiceCommand::Export(arguments) => (&arguments.name, Some(record(arguments))),
         ServiceCommand::Unexport { name } => (name, None),
     };
     let is_export = record.is_some();
     let done: HostExported = client.post("/v1/services/host", &HostExport { service: key(name), record })?;
     if done.hidden && is_export {
-        eprintln!("meshctl: warning: other nodes cannot reach the service until you run `meshctl expose`");
+        eprintln!("meshctl: warning: other nodes cannot reach the service until you run `meshctl node expose`");
     }
     print(global.output, &done, |done, _| if is_export { format!("{}\n", done.name) } else { String::new() })?;
     Ok(true)

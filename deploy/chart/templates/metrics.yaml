@@ -44,15 +44,15 @@ spec:
       expr: max by (node) (meshwork_peers{state="dead"}) > 0
       for: 5m
       labels: { severity: warning }
-      annotations: { summary: "{{ "{{ $labels.node }}" }} cannot reach {{ "{{ $value }}" }} peers; run `kubectl meshwork peers`" }
+      annotations: { summary: "{{ "{{ $labels.node }}" }} cannot reach {{ "{{ $value }}" }} peers; run `kubectl meshwork peer list`" }
     - alert: MeshworkKeptPacketsFromTravellingInClear
       expr: sum by (node) (increase(meshwork_clear_blocked_packets_total[10m])) > 0
       labels: { severity: warning }
-      annotations: { summary: "{{ "{{ $labels.node }}" }} dropped packets that had no encrypted path; run `kubectl meshwork paths`" }
+      annotations: { summary: "{{ "{{ $labels.node }}" }} dropped packets that had no encrypted path; run `kubectl meshwork peer paths`" }
     - alert: MeshworkRefusesSecrets
       expr: sum by (node) (increase(meshwork_drops_total{reason="bad_secret"}[10m])) > 0
       labels: { severity: warning }
-      annotations: { summary: "{{ "{{ $labels.node }}" }} rejected connections with the wrong mesh secret; run `kubectl meshwork connections`" }
+      annotations: { summary: "{{ "{{ $labels.node }}" }} rejected connections with the wrong mesh secret; run `kubectl meshwork peer connections`" }
     - alert: MeshworkNodeIsSilent
       expr: up{job=~".*meshwork.*"} == 0
       for: 5m

@@ -1,6 +1,8 @@
 //! Command-line definition. The doc comments here are the help text.
 
+pub(crate) mod aliases;
 mod attach;
+mod peer;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -12,17 +14,16 @@ use clap_complete::Shell;
 use meshwork_api::model::DEFAULT_SOCKET;
 
 pub(crate) use self::attach::AttachArgs;
-use crate::connectivity::ConnectivityCommand;
+pub(crate) use self::peer::{ClusterCommand, EncryptionCommand, PeerArg, PeerCommand};
+use crate::connectivity::TestArguments;
 use crate::flows::FlowsArguments;
 use crate::help::{self, examples};
-use crate::invite::InviteArguments;
 use crate::membership::JoinArguments;
-use crate::ping::PingArguments;
 use crate::report::ReportArguments;
 use crate::service::{ExportedPort, port};
 use crate::ui::UiArguments;
 
-/// Inspect and control the Meshwork node on this host
+/// Inspect and control Meshwork, the encrypted network for Kubernetes, Docker and Linux hosts
 #[derive(Debug, Parser)]
 #[command(name = "meshctl", version, max_term_width = 100, help_template = help::template())]
 pub(crate) struct Cli {
@@ -106,50 +107,26 @@ pub(crate) enum Command {
         #[arg(value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Remove dead peers; same as `peer remove`
-    Rmpeer(RemoveArgs),
-    /// Check the prerequisites or an existing installation
+    /// Check the installation, the underlay network or pod connectivity
     Check {
         #[command(subcommand)]
         command: CheckCommand,
     },
-    /// List the nodes of the mesh
-    Peers,
-    /// List clusters with their members, secrets and CIDRs
-    Clusters,
-    /// Revoke or readmit a cluster
+    /// Drain, expose or hide this node, show its events, or set its log filter
+    Node {
+        #[command(subcommand)]
+        command: NodeCommand,
+    },
+    /// List, invite, revoke and readmit clusters
     Cluster {
         #[command(subcommand)]
         command: ClusterCommand,
     },
-    /// Remove or revoke a peer, or force encryption to a peer
+    /// List, ping, connect and remove peers, and show their links and paths
     Peer {
         #[command(subcommand)]
         command: PeerCommand,
     },
-    /// Stop leasing addresses and transfer this node's blocks to its peers
-    ///
-    /// Blocks are transferred as their pods exit, even after --timeout expires. A restart of meshd ends the drain.
-    #[command(after_help = examples(&["drain --timeout 10m", "drain --cancel"]))]
-    Drain {
-        /// End the drain, so that the node leases addresses again
-        #[arg(long)]
-        cancel: bool,
-    },
-    /// List control links and unconnected targets
-    Connections,
-    /// Show the data path to each peer
-    Paths,
-    /// Probe the data path to a peer, and show its RTT, MTU and encryption
-    ///
-    /// The daemons answer these probes, so network policy and `hide` do not affect them. Exits with 1 if no probe is
-    /// answered.
-    #[command(after_help = examples(&["ping node-2", "ping node-2 --count 10 -o json"]))]
-    Ping(PingArguments),
-    /// Test UDP reachability, and show reflexive addresses, the NAT type and usable relays
-    ///
-    /// Exits with 1 if no peer can be reached directly.
-    Netcheck,
     /// Send a packet from a pod or node, and show the step that drops it
     ///
     /// Reports DNS, Service translation, policies, firewalls, route, path, delivery and reply on both nodes. Runs on any
@@ -157,18 +134,6 @@ pub(crate) enum Command {
     /// destination is reachable without heavy packet loss.
     #[command(after_help = examples(&["trace shop/web shop/db:5432", "trace node-1 192.0.2.53:53 --udp"]))]
     Trace(crate::trace::TraceArguments),
-    /// List subnet routes, their advertisers and why any is unused
-    ///
-    /// With --wait, waits until a route is up or advertised and no problem is reported.
-    Routes,
-    /// List BGP sessions and announced prefixes
-    ///
-    /// With --wait, waits until every session is established.
-    Bgp,
-    /// List floating addresses, their holders and the pods that declare them
-    ///
-    /// With --wait, waits until every floating address has a holder.
-    Floating,
     /// Create or join a mesh, and start meshd as a systemd service
     ///
     /// Waits until the node is connected. A failed join is rolled back and can be retried.
@@ -183,19 +148,6 @@ pub(crate) enum Command {
     /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(crate::token::TokenCommand),
-    /// Print an invitation for another host or cluster
-    ///
-    /// The invitation contains the mesh secret, so anyone who has it can join until the next rotation. Prefer
-    /// `token create`.
-    #[command(after_help = examples(&["invite --address gateway.example"]))]
-    Invite(InviteArguments),
-    /// Draw clusters, nodes, links and paths as SVG
-    #[command(after_help = examples(&["map --file mesh.svg"]))]
-    Map {
-        /// Output file [default: standard output]
-        #[arg(long, value_name = "FILE")]
-        file: Option<PathBuf>,
-    },
     /// Serve a live, read-only page of the mesh on loopback
     ///
     /// Prints the page's address, which contains an access token, and runs until interrupted. To view it from another
@@ -208,14 +160,7 @@ pub(crate) enum Command {
     /// limits the whole collection.
     #[command(after_help = examples(&["report", "report node-1.tar.gz"]))]
     Report(ReportArguments),
-    /// Test the pod network between nodes
-    Connectivity {
-        #[command(subcommand)]
-        command: ConnectivityCommand,
-    },
-    /// List multicast groups, subscribers, senders and drops
-    Multicast,
-    /// Inspect and repair IP address allocation
+    /// Inspect and repair IP address allocation, and list floating addresses
     Ipam {
         #[command(subcommand)]
         command: Option<IpamCommand>,
@@ -226,20 +171,16 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<crate::pool::PoolCommand>,
     },
-    /// Show recent events
-    ///
-    /// Times are in the local time zone. `-o wide` adds milliseconds, the UTC offset and the daemon's uptime.
-    #[command(after_help = examples(&["events --watch -o json"]))]
-    Events {
-        /// Follow new events until interrupted or until --timeout
-        #[arg(short, long, alias = "follow", short_alias = 'f')]
-        watch: bool,
+    /// List subnet routes, BGP sessions and multicast groups
+    Route {
+        #[command(subcommand)]
+        command: RouteCommand,
     },
     /// Show the allowed and dropped connections of pods
     ///
     /// A node collects flows only while it is being read. Exits with 1 if a node cannot be read.
     Flows(FlowsArguments),
-    /// Attach a container or network namespace to the mesh
+    /// Attach a Docker, podman or containerd container, or a network namespace
     #[command(after_help = examples(&["attach web", "attach netns:db --namespace shop --pod db --label app=db"]))]
     Attach(AttachArgs),
     /// Detach a container or network namespace
@@ -253,39 +194,6 @@ pub(crate) enum Command {
         #[arg(long)]
         interface: Option<String>,
     },
-    /// Add a persistent dial target
-    ///
-    /// meshd reconnects whenever the link is lost. With --wait, exits with 1 unless the target connects in time.
-    #[command(after_help = examples(&["connect 192.0.2.7 --wait"]))]
-    Connect {
-        /// HOST or HOST:PORT
-        address: String,
-    },
-    /// Remove a dial target
-    Forget {
-        /// HOST or HOST:PORT, as listed by `meshctl status targets`
-        address: String,
-    },
-    /// Same as `peer encryption force`
-    #[command(hide = true)]
-    Seal(PeerArg),
-    /// Same as `peer encryption auto`
-    #[command(hide = true)]
-    Unseal(PeerArg),
-    /// Accept connections to this host's overlay addresses
-    ///
-    /// Prints the addresses. Machines outside the mesh can then also reach pods through this node.
-    Expose,
-    /// Reject connections to this host's overlay addresses (default)
-    ///
-    /// Outbound connections and pings keep working.
-    Hide,
-    /// Set the daemon's log filter until it exits
-    #[command(after_help = examples(&["log debug", "log info,meshwork_dns=trace"]))]
-    Log {
-        /// error, warn, info, debug, trace, or module=level,…
-        filter: String,
-    },
     /// List, resolve, add and remove DNS records
     Dns {
         #[command(subcommand)]
@@ -296,9 +204,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<PolicyCommand>,
     },
-    /// List exported services, the service proxy's frontends, and their endpoints
-    Services,
-    /// Export a service to the mesh, or remove an export
+    /// List services, and export them to the mesh
     Service {
         #[command(subcommand)]
         command: ServiceCommand,
@@ -340,75 +246,69 @@ pub(crate) enum CheckCommand {
         #[arg(last = true, value_name = "FLAGS")]
         flags: Vec<String>,
     },
+    /// Test UDP reachability, and show reflexive addresses, the NAT type and usable relays
+    ///
+    /// Exits with 1 if no peer can be reached directly.
+    Underlay,
+    /// Check pod traffic, DNS, services, policy, multicast and encryption between nodes
+    ///
+    /// Each tested node creates two temporary endpoints, which need no image. Exits with 1 if a check fails.
+    #[command(alias = "test", after_help = examples(&[
+        "check connectivity",
+        "check connectivity --nodes node-1,node-7",
+        "check connectivity --sample 32 --max-pairs 256 -o json",
+    ]))]
+    Connectivity(TestArguments),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum PeerCommand {
-    /// Remove a dead peer and transfer its address blocks to this node
+pub(crate) enum NodeCommand {
+    /// Show recent events
     ///
-    /// The peer must have been unreachable for 30 s; --wait waits for that. Several peers are removed in order, up to
-    /// the first failure.
-    #[command(after_help = examples(&["peer remove node-3 --wait", "peer remove 31692e57"]))]
-    Remove(RemoveArgs),
-    /// Disconnect a compromised peer permanently, and rotate the secret without it
-    ///
-    /// Neither its identity nor the secrets on its disk will be accepted again. On Kubernetes, first remove the node's
-    /// access to the API server, or it can read the new secret.
-    #[command(after_help = examples(&["peer revoke node-3"]))]
-    Revoke(crate::revoke::RevokeArguments),
-    /// Override the encryption mode for one peer
-    #[command(subcommand)]
-    Encryption(EncryptionCommand),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct RemoveArgs {
-    /// Nickname, ID, short ID or Kubernetes Node UID
-    #[arg(required = true, value_name = "PEER", value_parser = peer)]
-    pub(crate) peers: Vec<String>,
-    /// Proceed even if the peer may be running or its witnesses are unreachable. Two pods may then share an address
-    /// until the peer reconnects and its pod is quarantined
-    #[arg(long)]
-    pub(crate) force: bool,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum EncryptionCommand {
-    /// Encrypt traffic to a peer until meshd exits, even if both nodes allow VXLAN
-    #[command(after_help = examples(&["peer encryption force node-2"]))]
-    Force(PeerArg),
-    /// Return to the configured encryption mode
-    Auto(PeerArg),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct PeerArg {
-    /// Nickname, ID or short ID
-    #[arg(value_parser = peer)]
-    pub(crate) peer: String,
-}
-
-/// Reduces `ID(NICKNAME)`, as tables print it, to the ID. The daemon resolves all other forms.
-fn peer(text: &str) -> Result<String, Infallible> {
-    let is_id = |id: &&str| matches!(id.len(), 8 | 32) && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let id = text.strip_suffix(')').and_then(|text| text.split_once('(')).map(|(id, _)| id);
-    Ok(id.filter(is_id).unwrap_or(text).to_owned())
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Revoke a cluster's secret and take over its address blocks
-    ///
-    /// The cluster must have its own secret. Its nodes are disconnected at once and removed after about 30 s.
-    Remove {
-        /// Name of the cluster
-        name: String,
+    /// Times are in the local time zone. `-o wide` adds milliseconds, the UTC offset and the daemon's uptime.
+    #[command(after_help = examples(&["node events --watch -o json"]))]
+    Events {
+        /// Follow new events until interrupted or until --timeout
+        #[arg(short, long, alias = "follow", short_alias = 'f')]
+        watch: bool,
     },
-    /// Readmit a revoked cluster
-    Admit {
-        /// Name of the cluster
-        name: String,
+    /// Set the daemon's log filter until it exits
+    #[command(after_help = examples(&["node log debug", "node log info,meshwork_dns=trace"]))]
+    Log {
+        /// error, warn, info, debug, trace, or module=level,…
+        filter: String,
     },
+    /// Stop leasing addresses and transfer this node's blocks to its peers
+    ///
+    /// Blocks are transferred as their pods exit, even after --timeout expires. A restart of meshd ends the drain.
+    #[command(after_help = examples(&["node drain --timeout 10m", "node drain --cancel"]))]
+    Drain {
+        /// End the drain, so that the node leases addresses again
+        #[arg(long)]
+        cancel: bool,
+    },
+    /// Accept connections to this host's overlay addresses
+    ///
+    /// Prints the addresses. Machines outside the mesh can then also reach pods through this node.
+    Expose,
+    /// Reject connections to this host's overlay addresses (default)
+    ///
+    /// Outbound connections and pings keep working.
+    Hide,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RouteCommand {
+    /// List subnet routes, their advertisers and why any is unused
+    ///
+    /// With --wait, waits until a route is up or advertised and no problem is reported.
+    List,
+    /// List BGP sessions and announced prefixes
+    ///
+    /// With --wait, waits until every session is established.
+    Bgp,
+    /// List multicast groups, subscribers, senders and drops
+    Multicast,
 }
 
 #[derive(Debug, Subcommand)]
@@ -429,6 +329,10 @@ pub(crate) enum IpamCommand {
     ///
     /// Use this only if the witnesses are permanently lost. If the disk was rolled back, two pods may get one address.
     Trust,
+    /// List floating addresses, their holders and the pods that declare them
+    ///
+    /// With --wait, waits until every floating address has a holder.
+    Floating,
 }
 
 #[derive(Debug, Subcommand)]
@@ -544,13 +448,15 @@ fn manifests(text: &str) -> Result<Manifests, Infallible> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
+    /// List exported services, the service proxy's frontends, and their endpoints
+    List,
     /// Export a service of this host or its pods, and print its DNS name
     ///
-    /// Replaces this node's earlier export of the service. A service on the host itself needs `meshctl expose`.
-    #[command(visible_alias = "offer", after_help = examples(&["service export web.shop 80:8080 --address 10.32.0.5"]))]
+    /// Replaces this node's earlier export of the service. A service on the host itself needs `meshctl node expose`.
+    #[command(alias = "offer", after_help = examples(&["service export web.shop 80:8080 --address 10.32.0.5"]))]
     Export(ExportArgs),
     /// Remove this node's export of a service
-    #[command(visible_alias = "withdraw")]
+    #[command(alias = "withdraw")]
     Unexport {
         /// NAME or NAME.NAMESPACE
         name: String,

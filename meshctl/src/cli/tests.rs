@@ -3,7 +3,8 @@ use clap::CommandFactory as _;
 use super::*;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(line.split(' '))
+    let arguments = aliases::to_current(Vec::from_iter(line.split(' ').skip(1).map(str::to_owned)));
+    Cli::try_parse_from(std::iter::once("meshctl".to_owned()).chain(arguments))
 }
 
 #[test]
@@ -26,7 +27,10 @@ fn global_flags_work_before_and_after_the_subcommand() {
 #[test]
 fn events_accept_the_flags_of_kubectl_and_journalctl() {
     for flag in ["--watch", "-w", "--follow", "-f"] {
-        assert!(matches!(parse(&format!("meshctl events {flag}")).unwrap().command, Command::Events { watch: true }));
+        assert!(matches!(
+            parse(&format!("meshctl node events {flag}")).unwrap().command,
+            Command::Node { command: NodeCommand::Events { watch: true } }
+        ));
     }
 }
 

@@ -1,4 +1,4 @@
-//! `meshctl connectivity test`: checks the pod network between temporary endpoints on a [`sample`] of nodes.
+//! `meshctl check connectivity`: checks the pod network between temporary endpoints on a [`sample`] of nodes.
 
 mod report;
 mod sample;
@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use clap::{Args, Subcommand, value_parser};
+use clap::{Args, value_parser};
 use meshwork_api::client::Client;
 use meshwork_api::model::Peers;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,22 +20,8 @@ use self::report::Report;
 use self::sample::{MAX_NODES, MAX_PAIRS, Sample};
 use self::session::Session;
 use crate::cli::Global;
-use crate::help::examples;
 use crate::output::print;
 use crate::units::sanitize;
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ConnectivityCommand {
-    /// Check pod traffic, DNS, services, policy, multicast and encryption between nodes
-    ///
-    /// Each tested node creates two temporary endpoints, which need no image. Exits with 1 if a check fails.
-    #[command(after_help = examples(&[
-        "connectivity test",
-        "connectivity test --nodes node-1,node-7",
-        "connectivity test --sample 32 --max-pairs 256 -o json",
-    ]))]
-    Test(TestArguments),
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
@@ -50,8 +36,7 @@ pub(crate) struct TestArguments {
     max_pairs: u16,
 }
 
-pub(crate) fn run(global: &Global, client: &Client, command: &ConnectivityCommand) -> anyhow::Result<bool> {
-    let ConnectivityCommand::Test(arguments) = command;
+pub(crate) fn run(global: &Global, client: &Client, arguments: &TestArguments) -> anyhow::Result<bool> {
     let peers = client.get::<Peers>("/v1/peers")?.peers;
     let mut random = [0; 4];
     aws_lc_rs::rand::fill(&mut random).ok().context("cannot start the test: the random number generator failed")?;

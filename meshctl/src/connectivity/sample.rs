@@ -59,8 +59,8 @@ impl Sample {
             let members = peers.iter().filter(|peer| peer.state != PeerState::Removed);
             match members.filter(|peer| peer.nickname == *name || has_id(peer)).collect::<Vec<_>>()[..] {
                 [peer] => nodes.insert(peer.id, peer.clone()),
-                [] => bail!("cannot test {name}: there is no such node; see `meshctl peers`"),
-                _ => bail!("cannot test {name}: several nodes have this name; use an ID from `meshctl peers`"),
+                [] => bail!("cannot test {name}: there is no such node; see `meshctl peer list`"),
+                _ => bail!("cannot test {name}: several nodes have this name; use an ID from `meshctl peer list`"),
             };
         }
         ensure!(nodes.len() <= MAX_NODES, "cannot test {} nodes at once: name at most {MAX_NODES}", nodes.len());

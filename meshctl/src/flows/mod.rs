@@ -151,7 +151,7 @@ fn follow(
         }
     }
     let silent = nodes.iter().zip(&has_answered).filter(|(_, has_answered)| !**has_answered);
-    let message = "no response before --timeout; see `meshctl peers`";
+    let message = "no response before --timeout; see `meshctl peer list`";
     let printed = output.lines(silent.map(|(node, _)| Line::Error { node: &node.name, message }));
     printed.map(|_| is_complete && !has_answered.contains(&false))
 }

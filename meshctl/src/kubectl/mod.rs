@@ -25,7 +25,7 @@ use serde_json::{Map, Value};
 
 use self::discovery::DAEMON_SELECTOR;
 use self::terminal::{printable, relay};
-use crate::cli::{self, CheckCommand, Cli, Format, Global};
+use crate::cli::{self, CheckCommand, Cli, ClusterCommand, Format, Global, aliases};
 use crate::output::{text_to_stdout, to_stdout};
 pub(crate) use migrate::MigrateArguments;
 
@@ -36,7 +36,7 @@ pub(crate) const NAME: &str = "kubectl-meshwork";
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_LIST_BYTES: usize = 1 << 30;
 
-/// Read-only commands and their read-only subcommands. All others need `--node`.
+/// Read-only commands and their read-only subcommands, by their released names. All others need `--node`.
 const READ_ONLY: &[(&str, &[&str])] = &[
     ("status", &["peers", "connections", "targets", "dns", "ipam"]),
     ("ps", &[]),
@@ -72,7 +72,8 @@ struct Invocation {
     /// Set by `--namespace` or by the first lookup.
     namespace: OnceLock<String>,
     node: Option<String>,
-    /// Arguments for `meshctl` on each node.
+    /// Arguments for `meshctl` on each node. The command has its released name, because a node may be older than the
+    /// plugin.
     arguments: Vec<String>,
 }
 
@@ -95,7 +96,7 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     // Report usage errors and print help once, locally.
     let cli: Cli = meshwork_settings::parse_from(
-        std::iter::once("meshctl").chain(invocation.arguments.iter().map(String::as_str)),
+        std::iter::once("meshctl".to_owned()).chain(aliases::to_current(invocation.arguments.clone())),
     );
     let result = match (&cli.command, &invocation.node) {
         (cli::Command::Check { command: CheckCommand::Install { flags } }, None) => {
@@ -108,9 +109,11 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         // Any node can manage the mesh's credentials.
         (cli::Command::Token(_) | cli::Command::Secret { .. }, None) => run_on_one(&invocation),
         // One node directs the test on all others.
-        (cli::Command::Connectivity { .. }, None) => run_on_one(&invocation),
+        (cli::Command::Check { command: CheckCommand::Connectivity(_) }, None) => run_on_one(&invocation),
         // Any node can create the invitation or run the trace.
-        (cli::Command::Invite(_) | cli::Command::Trace(_), None) => run_on_one(&invocation),
+        (cli::Command::Cluster { command: ClusterCommand::Invite(_) } | cli::Command::Trace(_), None) => {
+            run_on_one(&invocation)
+        }
         (_, None) => run_on_all(&invocation, cli.global.output),
         (_, Some(_)) => run_on_one(&invocation),
     };
@@ -145,6 +148,8 @@ impl Invocation {
                 invocation.arguments.push(argument);
             }
         }
+        let typed = invocation.arguments.join(" ");
+        invocation.arguments = aliases::to_released(invocation.arguments);
         match invocation.arguments.first().map(String::as_str) {
             None => bail!("a command is required"),
             Some("-h" | "--help" | "help") => {
@@ -158,7 +163,7 @@ impl Invocation {
                 Ok(invocation)
             }
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
-                bail!("`{}` runs on one node; put --node NODE before the command", invocation.arguments.join(" "))
+                bail!("`{typed}` runs on one node; put --node NODE before the command")
             }
             Some(_) => Ok(invocation),
         }
@@ -243,7 +248,7 @@ impl Invocation {
 
 /// Whether the option belongs to the `meshctl` command that `words` begin, or follows `--`.
 fn has_option(words: &[String], name: &str) -> bool {
-    let root = Cli::command();
+    let (root, words) = (Cli::command(), aliases::to_current(words.to_vec()));
     let command = words.iter().fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
     let is_named = |option: &clap::Arg| {
         name.strip_prefix("--").is_some_and(|long| option.get_long() == Some(long))

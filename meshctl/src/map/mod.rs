@@ -1,4 +1,4 @@
-//! `meshctl map`: draws the mesh as SVG.
+//! `meshctl peer map`: draws the mesh as SVG.
 //!
 //! The map shows clusters, nodes, all control links, and this node's data paths.
 

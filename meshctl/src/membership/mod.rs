@@ -64,7 +64,7 @@ pub(crate) struct JoinArguments {
 /// Runs `meshctl join`.
 pub(crate) fn join(global: &Global, client: &Client, arguments: &JoinArguments) -> anyhow::Result<bool> {
     if is_running(client) {
-        bail!("cannot join: meshd is already running; add a peer with `meshctl connect ADDRESS`");
+        bail!("cannot join: meshd is already running; add a peer with `meshctl peer connect ADDRESS`");
     }
     let paths = InstallPaths::default();
     let before = rollback::Snapshot::take(&paths);
@@ -210,7 +210,7 @@ pub(crate) fn leave(global: &Global, client: &Client, force: bool) -> anyhow::Re
     let paths = InstallPaths::default();
     let drained = match is_running(client) {
         true if !service::is_ours(&paths) => bail!(
-            "cannot leave: meshd was not started by `meshctl join`; run `meshctl drain`, then stop it through its \
+            "cannot leave: meshd was not started by `meshctl join`; run `meshctl node drain`, then stop it through its \
              manager, such as its DaemonSet"
         ),
         true => match detach_and_drain(global, client, force) {

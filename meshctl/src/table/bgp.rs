@@ -1,4 +1,4 @@
-//! `meshctl bgp`.
+//! `meshctl route bgp`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! `meshctl clusters`.
+//! `meshctl cluster list`.
 
 use meshwork_api::model::{ClusterMember, ClusterSecret, ClusterState, Clusters, PeerState};
 

@@ -1,4 +1,4 @@
-//! `meshctl events`: one line per event, with fixed column widths so that a stream stays aligned.
+//! `meshctl node events`: one line per event, with fixed column widths so that a stream stays aligned.
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};

@@ -1,4 +1,4 @@
-//! `meshctl floating`.
+//! `meshctl ipam floating`.
 
 use meshwork_api::model::{FloatingAddress, FloatingAddresses, FloatingPod};
 

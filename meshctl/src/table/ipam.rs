@@ -54,7 +54,7 @@ fn pod_name(PodIdentity { namespace, name, .. }: &PodIdentity) -> String {
 /// The result of a drain, with the remaining leases.
 pub(crate) fn drained(response: &Drained, width: Width) -> String {
     if response.drained {
-        return "drained: this node owns no addresses and leases none; `meshctl drain --cancel` puts it back in service\n".to_owned();
+        return "drained: this node owns no addresses and leases none; `meshctl node drain --cancel` puts it back in service\n".to_owned();
     }
     let mut text = format!("not drained yet, {} addresses left: {}\n", response.addresses, sanitize(&response.reason));
     if !response.pods.is_empty() {

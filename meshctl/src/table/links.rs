@@ -1,4 +1,4 @@
-//! `meshctl connections` and `meshctl paths`.
+//! `meshctl peer connections` and `meshctl peer paths`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `meshctl multicast`.
+//! `meshctl route multicast`.
 
 use meshwork_api::model::{Group, GroupSender, Multicast};
 

@@ -1,4 +1,4 @@
-//! `meshctl netcheck`.
+//! `meshctl check underlay`.
 
 use meshwork_api::netcheck::{Nat, Netcheck, ReflexiveAddress, TestedPeer, Udp};
 

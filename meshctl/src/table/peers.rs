@@ -1,4 +1,4 @@
-//! `meshctl peers`.
+//! `meshctl peer list`.
 
 use meshwork_api::model::{Peer, PeersReport, Removed};
 

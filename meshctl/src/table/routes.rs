@@ -1,4 +1,4 @@
-//! `meshctl routes`.
+//! `meshctl route list`.
 
 use meshwork_api::model::{RouteAdvertiser, SubnetRoute, SubnetRoutes};
 

@@ -1,4 +1,4 @@
-//! `meshctl services`.
+//! `meshctl service list`.
 
 use std::net::{IpAddr, SocketAddr};
 

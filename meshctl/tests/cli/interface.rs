@@ -149,6 +149,19 @@ fn standard_and_released_names_send_the_same_requests() {
 }
 
 #[test]
+fn aliases_accept_global_options_anywhere_and_leave_arguments_alone() {
+    let daemon = Daemon::start();
+    assert_eq!(daemon.sent("rmpeer peers rmpeer", "/peer"), ["peers", "rmpeer"]);
+    assert_eq!(daemon.sent("peer remove drain", "/peer"), ["drain"]);
+    let expected = daemon.run("peer list -o json");
+    for line in ["peers -o json", "-o json peers", "-ojson --wait false peers", "--output=json --timeout 1m peers"] {
+        assert_eq!(daemon.run(line), expected, "{line}");
+    }
+    let output = daemon.meshctl("--socket paths peers").current_dir(&daemon.directory).output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+}
+
+#[test]
 fn events_use_the_local_time_zone() {
     let daemon = Daemon::start();
     for (zone, time) in [("UTC0", "\n2023-11-14 22:13:20 "), ("JST-9", "\n2023-11-15 07:13:20 ")] {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod aliases;
 #[path = "../../../crates/attach/src/fake_meshd.rs"]
 mod fake_meshd;
 mod interface;

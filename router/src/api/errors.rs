@@ -104,9 +104,9 @@ impl From<RpcError> for ApiError {
 
 impl From<NameError> for ApiError {
     fn from(error: NameError) -> Self {
-        const HINT: &str = "use a nickname or at least 8 digits of an ID from `meshctl peers`";
-        const AMBIGUOUS_HINT: &str = "use at least 8 digits of an ID from `meshctl peers -o wide`; if a host was rebuilt \
-                                      under this name, remove its dead predecessor with `meshctl peer remove`";
+        const HINT: &str = "use a nickname or at least 8 digits of an ID from `meshctl peer list`";
+        const AMBIGUOUS_HINT: &str = "use at least 8 digits of an ID from `meshctl peer list -o wide`; if a host was \
+                                      rebuilt under this name, remove its dead predecessor with `meshctl peer remove`";
         match error {
             NameError::Unknown(_) => Self::not_found("unknown_peer", error.to_string(), HINT),
             NameError::Ambiguous { .. } => {

@@ -34,7 +34,7 @@ pub(super) async fn ping(State(Services { node, .. }): State<Services>, Body(req
     let peer = node.find_peer(request.peer.clone()).await??.id;
     let no_path = || {
         let message = format!("cannot ping {}: it is this node, or it was removed or refused", request.peer);
-        ApiError::new(StatusCode::CONFLICT, "no_path", message, "name a peer from `meshctl paths`")
+        ApiError::new(StatusCode::CONFLICT, "no_path", message, "name a peer from `meshctl peer paths`")
     };
     let is_vxlan = node.path(peer).await?.ok_or_else(no_path)?.kind == PathKind::Vxlan;
     let rtt = probe(&node, peer, if is_vxlan { Transport::Vxlan } else { Transport::Tunnel }).await?;

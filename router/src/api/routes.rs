@@ -258,7 +258,7 @@ async fn forget(State(services): State<Services>, Body(given): Body<TargetModel>
         Err(ApiError::not_found(
             "unknown_target",
             format!("unknown target {name}"),
-            "`meshctl connections` lists the targets",
+            "`meshctl peer connections` lists the targets",
         ))
     }
 }

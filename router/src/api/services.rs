@@ -65,7 +65,11 @@ pub(super) async fn export_from_host(
     let by_host = endpoints.any(|endpoint| endpoint.addresses.is_empty());
     let Some(exported) = services.node.set_host_export(service, record).await?? else {
         let message = format!("{name} was not exported with meshctl on this host");
-        return Err(ApiError::not_found("unknown_service", message, "`meshctl services` shows where it is exported"));
+        return Err(ApiError::not_found(
+            "unknown_service",
+            message,
+            "`meshctl service list` shows where it is exported",
+        ));
     };
     services.save(Update::Exports(HOST.to_owned(), exported), NOT_SAVED).await?;
     Ok(Json(HostExported { name, hidden: by_host && services.node.is_hidden().await? }))

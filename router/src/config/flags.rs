@@ -22,12 +22,10 @@ pub struct Flags {
 
     /// Display name of this node [default: the host name]
     #[arg(long, env = "MESHD_NICKNAME", value_name = "NAME")]
-    #[arg(help_heading = help::NODE)]
     pub nickname: Option<String>,
 
     /// Name of this node's cluster [default: default]
     #[arg(long, env = "MESHD_CLUSTER", value_name = "NAME")]
-    #[arg(help_heading = help::NODE)]
     pub cluster: Option<String>,
 
     /// UID of the Kubernetes cluster, used to detect two clusters with the same name
@@ -42,7 +40,6 @@ pub struct Flags {
 
     /// Directory for the node identity, secret and database [default: /var/lib/meshwork]
     #[arg(long, env = "MESHD_STATE_DIR", value_name = "DIR")]
-    #[arg(help_heading = help::NODE)]
     pub state_dir: Option<PathBuf>,
 
     /// Path of the control API socket [default: /run/meshwork/meshd.sock]
@@ -52,23 +49,19 @@ pub struct Flags {
 
     /// UDP address for control links and encrypted traffic [default: port 6783 on all IPv4 and IPv6 addresses]
     #[arg(long, env = "MESHD_LISTEN", value_name = "ADDR:PORT")]
-    #[arg(help_heading = help::PEERING)]
     pub listen: Option<SocketAddr>,
 
     /// Advertise this endpoint to peers; repeatable [default: interface addresses and the reflexive (NAT) address]
     #[arg(long, env = "MESHD_ADVERTISE", value_name = "ADDR:PORT", value_delimiter = ',')]
-    #[arg(help_heading = help::PEERING)]
     pub advertise: Vec<SocketAddr>,
 
     /// Join the mesh through this node; repeatable
     #[arg(long, env = "MESHD_PEER", value_name = "HOST[:PORT]", value_delimiter = ',')]
-    #[arg(help_heading = help::PEERING)]
     pub peer: Vec<String>,
 
     /// File with the mesh secret (64 hex digits); repeat it for secret rotation: the first is primary, all are accepted
     /// [default: STATE-DIR/secret]
     #[arg(long, env = "MESHD_SECRET_FILE", value_name = "FILE", value_delimiter = ',')]
-    #[arg(help_heading = help::ENCRYPTION)]
     pub secret_file: Vec<PathBuf>,
 
     /// Accept this secret only from nodes of CLUSTER, so that the cluster can be revoked separately; repeatable
@@ -94,7 +87,6 @@ pub struct Flags {
 
     /// Pod CIDR; one per IP family [default: 10.32.0.0/12 and fd4d:6573:6877::/48]
     #[arg(long, env = "MESHD_IPAM_RANGE", value_name = "CIDR", value_delimiter = ',')]
-    #[arg(help_heading = help::IPAM)]
     pub ipam_range: Vec<IpNet>,
 
     /// Kubernetes Service CIDR, checked for overlap with the pod ranges; repeatable
@@ -171,7 +163,6 @@ pub struct Flags {
 
     /// Log filter: error, warn, info, debug, trace, or module=level,… [default: info]
     #[arg(long, env = "MESHD_LOG", value_name = "FILTER")]
-    #[arg(help_heading = help::MONITORING)]
     pub log: Option<String>,
 
     /// Serve /metrics, /healthz and /readyz on this address [default: 127.0.0.1:6782]
@@ -213,11 +204,13 @@ pub struct Flags {
 
     /// Remove Meshwork's interfaces, routes and firewall rules, then exit
     #[arg(long)]
+    #[arg(help_heading = help::MAINTENANCE)]
     #[serde(skip)]
     pub purge: bool,
 
     /// Check this host and these settings, print the result as JSON and exit; see also `meshctl check install`
     #[arg(long, conflicts_with_all = ["purge", "takeover"])]
+    #[arg(help_heading = help::MAINTENANCE)]
     #[serde(skip)]
     pub check: bool,
 
@@ -226,6 +219,7 @@ pub struct Flags {
         long, conflicts_with = "purge", value_name = "WHEN", value_enum, num_args = 0..=1, require_equals = true,
         default_missing_value = "running"
     )]
+    #[arg(help_heading = help::MAINTENANCE)]
     #[serde(skip)]
     pub takeover: Option<Takeover>,
 

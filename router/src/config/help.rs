@@ -1,4 +1,6 @@
 //! The summary, headings and footer of `meshd --help`.
+//!
+//! The ten options that most people need have no heading, because clap lists such options first.
 
 pub(super) const ABOUT: &str = "Run the Meshwork node daemon: peering, encrypted pod traffic, IPAM and DNS";
 
@@ -12,6 +14,7 @@ pub(super) const MONITORING: &str = "Logging and metrics";
 pub(super) const POD_NETWORK: &str = "Pod network";
 pub(super) const SUBNET_ROUTES: &str = "Subnet routes";
 pub(super) const SERVICE_PROXY: &str = "Service proxy";
+pub(super) const MAINTENANCE: &str = "Maintenance";
 pub(super) const BGP: &str = "BGP";
 pub(super) const HOST_FIREWALL: &str = "Host firewall";
 

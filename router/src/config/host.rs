@@ -139,16 +139,7 @@ pub(super) fn source(text: &str) -> Result<IpNet, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
-
-    #[test]
-    fn every_setting_has_a_help_heading() {
-        let command = Settings::command();
-        let ungrouped = command.get_arguments().filter(|arg| arg.get_help_heading().is_none());
-        assert_eq!(Vec::from_iter(ungrouped.filter_map(clap::Arg::get_env)), ["MESHD_CONFIG"]);
-    }
 
     #[test]
     fn sources_are_addresses_or_prefixes_and_limited_in_number() {

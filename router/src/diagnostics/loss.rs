@@ -1,4 +1,4 @@
-//! Measures packet loss with numbered echoes, for `meshctl trace` and `meshctl connectivity test`.
+//! Measures packet loss with numbered echoes, for `meshctl trace` and `meshctl check connectivity`.
 //!
 //! The echoes form one flow and so keep their order. One counts as lost only once a later one has been answered, which a slow
 //! path or a stalled process cannot cause. A short sample settles a clean path at once, and a long one confirms any loss.

@@ -87,7 +87,7 @@ impl Files {
                 path.display()
             );
             Fault::new(code::FLOATING_ADDRESS_FAILED, cause)
-                .with_remedy("attach the pods that `meshctl floating` no longer lists again, then delete it")
+                .with_remedy("attach the pods that `meshctl ipam floating` no longer lists again, then delete it")
         })
     }
 

@@ -85,7 +85,7 @@ impl OwnAddress {
         if !std::mem::replace(&mut self.is_draining, true) {
             mesh.own_event(
                 EventKind::Draining,
-                "`meshctl drain`: no addresses are leased until it is cancelled or meshd restarts",
+                "`meshctl node drain`: no addresses are leased until it is cancelled or meshd restarts",
             );
         }
     }
@@ -102,8 +102,8 @@ impl OwnAddress {
         let mut faults = Vec::from_iter((!is_expected).then(|| Fault::new(code, &ipam.reason).within("addresses")));
         if self.is_draining {
             faults.push(
-                Fault::new(code::DRAINED, "`meshctl drain` took this node out of service")
-                    .with_remedy("run `meshctl drain --cancel` to use it again"),
+                Fault::new(code::DRAINED, "`meshctl node drain` took this node out of service")
+                    .with_remedy("run `meshctl node drain --cancel` to use it again"),
             );
         } else if self.addresses.is_empty() {
             faults.push(Fault::new(code::NO_OVERLAY_ADDRESS, "this node has no overlay address yet"));

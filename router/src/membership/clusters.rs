@@ -14,7 +14,7 @@ use super::Mesh;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     /// The cluster has neither peers nor a secret here.
-    #[error("unknown cluster {0}; `meshctl clusters` lists the known ones")]
+    #[error("unknown cluster {0}; `meshctl cluster list` lists the known ones")]
     Unknown(String),
     /// This node is in the cluster.
     #[error("cannot remove {0}: this node belongs to it; run the command on a node of another cluster")]

@@ -199,12 +199,12 @@ impl Node {
         ipam::holders::describe_holder(&self.mesh, &self.io.allocator.view().leases, address, block)
     }
 
-    /// Records `meshctl drain`.
+    /// Records `meshctl node drain`.
     pub fn drain(&mut self) {
         self.addresses.own.drain(&self.mesh);
     }
 
-    /// Records `meshctl drain --cancel`, and leases the overlay address again.
+    /// Records `meshctl node drain --cancel`, and leases the overlay address again.
     pub(crate) fn cancel_drain(&mut self) {
         if self.addresses.own.cancel_drain() {
             tracing::info!("the drain was cancelled; leasing addresses again");

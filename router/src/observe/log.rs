@@ -1,4 +1,4 @@
-//! The append-only log behind `meshctl events`.
+//! The append-only log behind `meshctl node events`.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};

@@ -224,7 +224,11 @@ impl Peering {
     pub(crate) fn add_target(&mut self, now: Instant, mesh: &Mesh, target: Target) {
         let (name, key) = (truncated(&target.to_string()), TargetKey::Named(target.clone()));
         if self.neighbours.dialer.status().all(|known| known.key != key) {
-            mesh.events().record(EventKind::TargetAdded { target: name.clone() }, &name, "added by `meshctl connect`");
+            mesh.events().record(
+                EventKind::TargetAdded { target: name.clone() },
+                &name,
+                "added by `meshctl peer connect`",
+            );
         }
         self.neighbours.dialer.connect(now, target);
     }
@@ -234,7 +238,7 @@ impl Peering {
         let existed = self.neighbours.dialer.forget(target);
         if existed {
             let (name, reason) =
-                (truncated(&target.to_string()), "removed by `meshctl forget`; an existing link stays");
+                (truncated(&target.to_string()), "removed by `meshctl peer forget`; an existing link stays");
             mesh.events().record(EventKind::TargetForgotten { target: name.clone() }, &name, reason);
         }
         existed

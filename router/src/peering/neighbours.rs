@@ -100,8 +100,9 @@ impl Neighbours {
             let cause = format!(
                 "refusing nodes that can reach no other member: this node has {count} control links and {limit}"
             );
-            Fault::new(code::HUB_FULL, cause)
-                .with_remedy(format!("{alternative}give those nodes another reachable member with `meshctl connect`"))
+            Fault::new(code::HUB_FULL, cause).with_remedy(format!(
+                "{alternative}give those nodes another reachable member with `meshctl peer connect`"
+            ))
         })
     }
 

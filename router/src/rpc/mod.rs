@@ -66,7 +66,7 @@ pub(crate) struct Caller {
 /// Why a request failed. `peer` is the responder's nickname.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RpcError {
-    #[error("cannot send a request to {peer}: it is dead or not admitted; see `meshctl peers`")]
+    #[error("cannot send a request to {peer}: it is dead or not admitted; see `meshctl peer list`")]
     Unreachable { peer: String },
     #[error("{peer} did not answer within {:.1} s; check that its meshd is running and reachable", timeout.as_secs_f64())]
     Timeout { peer: String, timeout: Duration },

@@ -94,7 +94,7 @@ impl Snapshot<'_> {
         let responds = if is_monitored { self.up.contains(&peer) } else { self.mesh.is_alive(peer) };
         let active = self.selection.active().get(&prefix);
         if !responds {
-            (AdvertiserState::Unreachable, "it does not respond; see `meshctl paths`".to_owned())
+            (AdvertiserState::Unreachable, "it does not respond; see `meshctl peer paths`".to_owned())
         } else if self.has_withdrawn(prefix, peer) {
             (AdvertiserState::Unreachable, "it has withdrawn the route; see `meshctl status` there".to_owned())
         } else if active.is_some_and(|active| self.sites.differ(*active, peer)) {

@@ -168,7 +168,8 @@ async fn check_pair(
         sleep(GOSSIP_POLL_INTERVAL).await;
     }
     if !is_known {
-        let cause = "the source node has not learned the destination's endpoint by gossip; see `meshctl connections`";
+        let cause =
+            "the source node has not learned the destination's endpoint by gossip; see `meshctl peer connections`";
         // Packet loss delays gossip too, and pings measure it without the endpoint.
         let mut results = ping_node().await?;
         results.retain(|result| result.verdict == Verdict::Failed);

@@ -1,4 +1,4 @@
-//! The endpoints of `meshctl connectivity test`: pods whose network stack is this process.
+//! The endpoints of `meshctl check connectivity`: pods whose network stack is this process.
 //!
 //! An endpoint has a lease and a pod link like any pod, but the link is a TAP device ([`link`]). That needs no network
 //! namespace, and therefore no `CAP_SYS_ADMIN`, and the device disappears with the process. A [`server`] answers, and a

@@ -62,9 +62,11 @@ enum AgentError {
     Expired,
     #[error("no pod with a Meshwork link has the address {0}; see `meshctl ps` on that node")]
     NoPod(IpAddr),
-    #[error("a trace from outside must lead to a pod, or to an address that this node announces; see `meshctl bgp`")]
+    #[error(
+        "a trace from outside must lead to a pod, or to an address that this node announces; see `meshctl route bgp`"
+    )]
     NotInbound,
-    #[error("the node knows no path to that peer; see `meshctl paths` there")]
+    #[error("the node knows no path to that peer; see `meshctl peer paths` there")]
     NoPath,
     #[error(transparent)]
     Kernel(#[from] meshwork_sys::Error),

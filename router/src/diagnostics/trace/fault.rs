@@ -89,7 +89,7 @@ fn by_rule(journey: &Journey, rule: &TracedRule, known: Circumstances) -> Step {
         }
         (guard::TABLE_NAME, "hide") => {
             Step::ok(Stage::Delivery, "", "the node does not accept connections from the mesh")
-                .failed(Cause::HostHidden, "run `meshctl expose` on that node")
+                .failed(Cause::HostHidden, "run `meshctl node expose` on that node")
         }
         _ if table.starts_with(OWN_PREFIX) && table.contains("interlock") => {
             Step::ok(Stage::Firewall, "", "the policy rules are missing, so new connections are blocked")

@@ -65,7 +65,7 @@ pub(super) fn explain(table: &str, chain: &str, rule: &str, address: IpAddr) -> 
 /// Also describes Meshwork's own Services.
 pub(super) fn no_endpoints(address: IpAddr) -> Step {
     let detail = format!("the Service address {address} has {NO_READY_ENDPOINT} for this port");
-    let remedy = "check the port and protocol, and that the Service's pods are ready: `meshctl services` or \
+    let remedy = "check the port and protocol, and that the Service's pods are ready: `meshctl service list` or \
                   `kubectl get endpointslices`";
     Step::ok(Stage::Service, "", detail).failed(Cause::NoEndpoints, remedy)
 }

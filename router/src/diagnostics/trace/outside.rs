@@ -39,7 +39,7 @@ pub(super) fn announcement(bgp: &Bgp, address: IpAddr) -> Step {
     let Some(prefix) = covering.max_by_key(ipnet::IpNet::prefix_len) else {
         return step(format!("this node does not announce {address} with BGP")).warning(
             Cause::NoRoute,
-            "unless the machine has a static route through this node, see `meshctl bgp` there",
+            "unless the machine has a static route through this node, see `meshctl route bgp` there",
         );
     };
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -48,6 +48,6 @@ pub(super) fn announcement(bgp: &Bgp, address: IpAddr) -> Step {
     match routers.map(|session| session.peer.to_string()).reduce(|list, router| format!("{list}, {router}")) {
         Some(routers) => step(format!("{prefix} is announced to {routers} with BGP")),
         None => step(format!("no established BGP session carries {prefix}"))
-            .failed(Cause::NoRoute, "see the sessions' errors and families in `meshctl bgp` on that node"),
+            .failed(Cause::NoRoute, "see the sessions' errors and families in `meshctl route bgp` on that node"),
     }
 }

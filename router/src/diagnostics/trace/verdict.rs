@@ -138,7 +138,7 @@ impl Evidence {
         passed(reply, node, true)?;
         let detail =
             format!("the {} left {node} but did not arrive at {}", reply.first.kind.name(), self.source_node());
-        Ok(Step::ok(Stage::Reply, node, detail).failed(Cause::PathDown, format!("see `meshctl paths` on {node}")))
+        Ok(Step::ok(Stage::Reply, node, detail).failed(Cause::PathDown, format!("see `meshctl peer paths` on {node}")))
     }
 
     /// Fails with the last interface that a packet reached, if no firewall saw the request arrive.
@@ -248,8 +248,8 @@ impl Evidence {
                     .map(|path| format!("; path state{}: {}", transport(path), path.reason));
                 let what = if refusal.is_some() { "got no answer from" } else { "did not arrive at" };
                 let detail = format!("the packet left {source} but {what} {node}{}", state.unwrap_or_default());
-                let remedy = "repeat the trace if the path has just changed; otherwise see `meshctl paths` and the \
-                              drop counters in `meshctl status` on both nodes";
+                let remedy = "repeat the trace if the path has just changed; otherwise see `meshctl peer paths` and \
+                              the drop counters in `meshctl status` on both nodes";
                 return Ok(Step::ok(Stage::Path, node, detail).failed(Cause::PathDown, remedy));
             }
         }

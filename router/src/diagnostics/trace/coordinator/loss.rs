@@ -105,7 +105,7 @@ impl Trace<'_> {
             loss: self.ping(from.id, None, *address).await?,
             node: from.nickname.clone(),
             between: [from, to].map(|node| node.nickname.clone()),
-            remedy: "find the link between the nodes that drops packets; `meshctl paths -o wide` shows the path and its relays"
+            remedy: "find the link between the nodes that drops packets; `meshctl peer paths -o wide` shows the path and its relays"
                 .to_owned(),
             weight: Weight::Fails,
         })

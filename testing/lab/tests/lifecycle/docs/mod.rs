@@ -79,6 +79,15 @@ fn the_settings_reference_is_current() {
 }
 
 #[test]
+fn the_daemons_help_starts_with_ten_common_options() {
+    let text = help::markdown(&Binaries::find().unwrap().meshd, &[]);
+    let table = text.split("\n\n").find(|block| block.starts_with('|')).unwrap();
+    let options = Vec::from_iter(table.lines().filter_map(|row| row.strip_prefix("| `--")?.split(' ').next()));
+    let expected = "config nickname cluster state-dir listen advertise peer secret-file ipam-range log";
+    assert_eq!(options.join(" "), expected, "every other option needs a help heading");
+}
+
+#[test]
 fn troubleshooting_quotes_existing_status_reasons() {
     let paths = ["router/src", "ipam/src", "dns/src", "crates", "integrations/kubernetes/src"];
     let code = paths.map(|path| source(&repository().join(path))).concat();
