@@ -242,6 +242,7 @@ impl TestNode {
                 let now = self.machine.milliseconds(self.now);
                 return match self.filter.check(&table, header, segment, from.address, now)? {
                     Verdict::Pass => self.machine.handle_handshake(segment, from, self.now).map(|()| None),
+                    Verdict::Duplicate => Ok(None),
                     Verdict::SendCookie(_) => Err(Drop::NoCookie),
                 };
             }

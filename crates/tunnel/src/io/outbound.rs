@@ -1,7 +1,7 @@
 //! A worker's outbound half: reads TUN queues, schedules flows and routes packets to peers.
 
 use std::io::{self, IoSlice};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -19,6 +19,9 @@ use crate::packet::segment::PADDED_TO;
 use crate::queue::FlowQueue;
 use crate::session::peer::Peer;
 use crate::table::{Routes, Table};
+
+/// The destination of multicast listener reports (RFC 3810, 5.2.14).
+const MLD_REPORTS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
 
 /// A header and the largest IP packet.
 const MAX_READ: usize = VNET_HEADER_LEN + 65_535;
@@ -111,7 +114,7 @@ impl Sender<'_> {
             if is_multicast_or_broadcast(destination) {
                 // The multicast forwarder takes locks of its own.
                 self.encryptor.release_lock();
-                return self.forward_multicast(&table, read);
+                return self.forward_multicast(&table, destination, read);
             }
             if mirror::reflect(self.shared, source, destination, read) {
                 return;
@@ -131,10 +134,12 @@ impl Sender<'_> {
     }
 
     /// Handles multicast from the host.
-    fn forward_multicast(&mut self, table: &Table, read: &mut [u8]) {
+    fn forward_multicast(&mut self, table: &Table, group: IpAddr, read: &mut [u8]) {
         let taken = self.shared.multicast.as_ref().filter(|_| table.groups.links.contains_key(&HOST));
         match taken {
             Some(multicast) => multicast.forward_from_host((self.shared, table), &mut self.encryptor, read),
+            // The kernel sends these on every new interface.
+            None if group == MLD_REPORTS => {}
             None => self.shared.drops.add(Drop::NoRoute, 1),
         }
     }

@@ -164,6 +164,7 @@ impl Shared {
                 self.notify(Event::Handshake { datagram: datagram.into(), from });
                 Ok(())
             }
+            Verdict::Duplicate => Ok(()),
             Verdict::SendCookie(reply) => Err(self.send(from, &reply).map_or(Drop::SendFailed, |()| Drop::NoCookie)),
         }
     }

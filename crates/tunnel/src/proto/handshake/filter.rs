@@ -27,12 +27,16 @@ const ADDRESS_RATE_LIMIT: RateLimit = RateLimit { interval: 250, burst: 8 };
 const ADDRESSES: usize = 1024;
 /// Replay cache size: over a minute of handshakes with 1,000 peers.
 const REPLAY_CACHE_SIZE: usize = 4096;
+/// An initiation is sent on every candidate path. Copies that arrive within this time are not reported as replays.
+const COPY_WINDOW: u64 = 2000;
 
 /// The result for a valid handshake message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Pass it to the state machine.
     Pass,
+    /// Discard it without counting a drop: it has just arrived on another path.
+    Duplicate,
     /// Send this cookie reply instead.
     SendCookie([u8; COOKIE_REPLY_LEN]),
 }
@@ -42,8 +46,8 @@ pub(crate) struct HandshakeFilter {
     key: hmac::Key,
     global: RateLimiter,
     addresses: Box<[RateLimiter]>,
-    /// The replay cache of first MACs.
-    replay_cache: Box<[AtomicU64]>,
+    /// The replay cache of first MACs, each with the time of its first arrival.
+    replay_cache: Box<[(AtomicU64, AtomicU64)]>,
 }
 
 impl HandshakeFilter {
@@ -53,7 +57,7 @@ impl HandshakeFilter {
             key: hmac::Key::new(hmac::HMAC_SHA256, &random),
             global: RateLimiter::default(),
             addresses: (0..ADDRESSES).map(|_| RateLimiter::default()).collect(),
-            replay_cache: (0..REPLAY_CACHE_SIZE).map(|_| AtomicU64::new(0)).collect(),
+            replay_cache: (0..REPLAY_CACHE_SIZE).map(|_| Default::default()).collect(),
         }
     }
 
@@ -73,8 +77,9 @@ impl HandshakeFilter {
             return Ok(Verdict::Pass);
         }
         let (secret, macs) = verify_macs(header, datagram, table.local, &table.secrets)?;
-        if self.is_repeated(macs.first) {
-            return Err(Drop::Replay);
+        if let Some(first) = self.first_arrival(macs.first, now) {
+            let is_copy = header.kind == PacketType::Initiation && now.saturating_sub(first) < COPY_WINDOW;
+            return if is_copy { Ok(Verdict::Duplicate) } else { Err(Drop::Replay) };
         }
         if header.kind == PacketType::Response {
             return Ok(Verdict::Pass);
@@ -111,11 +116,14 @@ impl HandshakeFilter {
     }
 
     /// Checks and updates the replay cache. Choosing a slot requires the secret.
-    fn is_repeated(&self, first: Mac) -> bool {
+    fn first_arrival(&self, first: Mac, now: u64) -> Option<u64> {
         let number = number(first);
-        self.replay_cache
-            .get(number as usize % REPLAY_CACHE_SIZE)
-            .is_some_and(|replay_cache| replay_cache.swap(number, Relaxed) == number)
+        let (cached, arrival) = self.replay_cache.get(number as usize % REPLAY_CACHE_SIZE)?;
+        if cached.swap(number, Relaxed) == number {
+            return Some(arrival.load(Relaxed));
+        }
+        arrival.store(now, Relaxed);
+        None
     }
 }
 

@@ -288,6 +288,7 @@ fn replayed_initiation_has_no_effect() {
     let recorded = pair.log[0].clone();
     let index = pair.shared(1).path.load_full().unwrap().session.local_index;
     let from = "203.0.113.66:1".parse().unwrap();
+    pair.run_ms(2000);
     pair.launch(from, address(1), recorded.clone());
     pair.run_ms(20);
     assert_eq!(pair.nodes[1].drops.get("replay"), Some(&1));

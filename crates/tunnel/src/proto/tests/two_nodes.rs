@@ -63,6 +63,7 @@ impl Node {
             let milliseconds = machine.milliseconds(now);
             return match filter.check(&machine.table(), header, datagram, from.address, milliseconds)? {
                 Verdict::Pass => machine.handle_handshake(datagram, from, now).map(|()| None),
+                Verdict::Duplicate => Ok(None),
                 Verdict::SendCookie(reply) => {
                     *self.drops.entry(Drop::NoCookie.name()).or_default() += 1;
                     Ok(Some((from, reply.to_vec())))

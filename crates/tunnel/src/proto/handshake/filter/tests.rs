@@ -130,7 +130,9 @@ fn drops_replays_from_any_source() {
     let recorded = member.send(PacketType::Initiation, None);
     assert_eq!(host.receive(&recorded, HERE, 0), Ok(Verdict::Pass));
     for port in 1..1000 {
-        assert_eq!(host.receive(&recorded, &format!("203.0.113.5:{port}"), 0), Err(Drop::Replay));
+        let from = format!("203.0.113.5:{port}");
+        assert_eq!(host.receive(&recorded, &from, COPY_WINDOW - 1), Ok(Verdict::Duplicate));
+        assert_eq!(host.receive(&recorded, &from, COPY_WINDOW), Err(Drop::Replay));
     }
     assert_eq!(host.flood(&mut member, 0), GLOBAL_RATE_LIMIT.burst - 1, "replays do not count against the rate limit");
 }
