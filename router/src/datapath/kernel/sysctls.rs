@@ -15,7 +15,8 @@ pub(super) fn configure_host() -> Result<bool> {
     let mut changed = sysctl::write("net.ipv4.ip_forward", "1")?;
     changed |= loosen_reverse_path_filter()?;
     if has_ipv6() {
-        changed |= keep_router_advertisements()?;
+        // Every new interface needs this, such as the link of any container, so it does not count as a change.
+        keep_router_advertisements()?;
         changed |= sysctl::write("net.ipv6.conf.all.forwarding", "1")?;
     }
     Ok(changed)
