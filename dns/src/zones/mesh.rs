@@ -296,11 +296,14 @@ impl MeshZone {
         entries.map(|entry| entry.to_record(target.to_name(), TTL)).collect()
     }
 
-    /// The PTR targets of an address.
+    /// The PTR targets of an address. The pod's or node's own name precedes its other names, because clients use the first.
     pub(super) fn names_of(&self, address: IpAddr) -> Vec<Name> {
         let is_its = |entry: &Entry| entry.address() == Some(address);
         let names = self.addresses.get(&address).into_iter().flatten();
-        names.filter(|name| self.valid_entries(name).any(is_its)).map(|name| self.name_below(name)).collect()
+        let mut names = Vec::from_iter(names.filter(|name| self.valid_entries(name).any(is_its)));
+        let is_own = |entry: &Entry| !entry.is_given && is_its(entry);
+        names.sort_by_key(|name| !self.entries.get(*name).into_iter().flatten().any(is_own));
+        names.into_iter().map(|name| self.name_below(name)).collect()
     }
 
     /// All records, sorted by name.
