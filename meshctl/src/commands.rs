@@ -34,7 +34,12 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Status { topic: Some(Topic::Dns) } => dns::run(global, &client, None),
         Command::Status { topic: Some(Topic::Peers) } => peer(global, &client, &PeerCommand::List),
         Command::Status { topic: Some(Topic::Connections) } => peer(global, &client, &PeerCommand::Connections),
-        Command::Ps { names } => done(print(global.output, &pods::list(&client, names)?, table::pods)),
+        Command::Ps { names } => {
+            let docker = meshwork_api::docker::DockerStatus::read(client.socket()).unwrap_or_default();
+            done(print(global.output, &pods::list(&client, names)?, |leases, width| {
+                table::pods(leases, &docker, width)
+            }))
+        }
         Command::Check { command: CheckCommand::Install { flags } } => install::check(global, &client, flags),
         Command::Node { command } => node(global, &client, command),
         Command::Peer { command } => peer(global, &client, command),

@@ -11,6 +11,7 @@ mod compat;
 pub mod connectivity;
 pub mod credentials;
 pub mod dns;
+pub mod docker;
 pub mod event;
 pub mod fault;
 pub mod flows;

@@ -9,15 +9,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use meshwork_api::dns::INTERNAL_NETWORK;
-use meshwork_api::model::{Done, Lease, LeaseName, LeaseRequest, Leases, POLICY_BYPASS_NETWORK, PodIdentity};
+use meshwork_api::model::{
+    Done, FloatingLeaseRequest, Lease, LeaseName, LeaseRequest, Leases, POLICY_BYPASS_NETWORK, PodIdentity,
+};
 
 use crate::driver::{Driver, lock};
 use crate::error::{Error, Result};
 use crate::protocol::{AddressRequest, GATEWAY};
 use crate::state::{Endpoint, Network};
-use crate::{link, networks, pools};
+use crate::{ipv6, link, networks, pools};
 
 /// Prefix of the sandbox IDs of the driver's leases.
 const SANDBOX_PREFIX: &str = "mesh-docker-";
@@ -46,11 +48,11 @@ pub(crate) struct Released {
     address: Ipv4Addr,
 }
 
-pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4Net> {
-    let gateway = request.pool_id;
+pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<IpNet> {
     if request.options.get("RequestAddressType").is_some_and(|kind| kind == GATEWAY) {
-        return Ok(gateway.into());
+        return Ok(request.pool_id.into());
     }
+    let IpAddr::V4(gateway) = request.pool_id else { return ipv6::request_address(driver, request).map(IpNet::from) };
     let requested = parse_address(&request.address)?;
     if driver.store.network(gateway)?.id.is_empty() {
         return Err(Error::Invalid(match requested {
@@ -86,11 +88,17 @@ pub(crate) fn request(driver: &Driver, request: &AddressRequest) -> Result<Ipv4N
         Ok(address) => driver.store.update_endpoint(&key, |endpoint| endpoint.address = Some(address))?,
         Err(_) => driver.store.update(|state| drop(state.endpoints.remove(&key)))?,
     }
-    reserved.map(Ipv4Net::from)
+    let address = IpAddr::V4(reserved?);
+    if network.ipv6 {
+        driver.ipv6_turn.begin(&key);
+    }
+    Ok(address.into())
 }
 
 pub(crate) fn release(driver: &Driver, request: &AddressRequest) -> Result<()> {
-    let (gateway, Some(address)) = (request.pool_id, parse_address(&request.address)?) else { return Ok(()) };
+    // An IPv6 address ends with the lease of the IPv4 address.
+    let IpAddr::V4(gateway) = request.pool_id else { return Ok(()) };
+    let Some(address) = parse_address(&request.address)? else { return Ok(()) };
     let holds = |endpoint: &Endpoint| endpoint.gateway == gateway && endpoint.address == Some(address);
     let Some((key, endpoint)) = driver.store.find_endpoint(holds) else { return Ok(()) };
     if let Some(container) = &endpoint.container {
@@ -129,7 +137,7 @@ pub(crate) fn lease(
     driver: &Driver,
     key: &str,
     network: &Network,
-    address: Option<Ipv4Addr>,
+    endpoint: &Endpoint,
     netns: &str,
     pod: &PodIdentity,
     bypasses_policy: bool,
@@ -139,11 +147,19 @@ pub(crate) fn lease(
         interface: INTERFACE.to_owned(),
         netns: netns.to_owned(),
         pod: pod.clone(),
-        ..reservation(key, network, address)
+        ..reservation(key, network, endpoint.address)
     };
+    let mut request = FloatingLeaseRequest::new(request, Vec::new());
+    request.ipv6 = endpoint.address6;
     let _leasing = lock(&driver.leasing);
     release_lease(driver, key, Some(RESERVED))?;
-    Ok(driver.mesh.post("/v1/pods", &request)?)
+    let lease: Lease = driver.mesh.post("/v1/pods", &request)?;
+    match endpoint.addresses().find(|address| !lease.addresses.contains(address)) {
+        Some(lost) => Err(Error::Invalid(format!(
+            "cannot lease {lost}: it is taken, or meshd is older than mesh-docker; start the container again"
+        ))),
+        None => Ok(lease),
+    }
 }
 
 /// What a lease names as its network. It tells the other daemons how to treat the container.
@@ -242,7 +258,7 @@ fn previous_address(driver: &Driver, gateway: Ipv4Addr) -> Option<Ipv4Addr> {
 
 fn parse_address(text: &str) -> Result<Option<Ipv4Addr>> {
     let address = (!text.is_empty()).then(|| text.parse::<Ipv4Addr>()).transpose();
-    address.map_err(|_| Error::Invalid(format!("invalid address {text:?}; meshwork networks have only IPv4")))
+    address.map_err(|_| Error::Invalid(format!("invalid address {text:?}; use an IPv4 address")))
 }
 
 /// A random sandbox ID, so that DNS records and policy rules of an earlier lease never apply to a new one.

@@ -2,13 +2,17 @@
 
 use std::collections::VecDeque;
 use std::sync::mpsc::SyncSender;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use meshwork_api::client::Client;
+use tokio::runtime::Handle;
 
 use crate::addresses::Released;
 use crate::engine::Engine;
+use crate::ipv6::Turn;
+use crate::ports::Ports;
+use crate::resolver::Resolvers;
 use crate::state::Store;
 
 /// Longer than dockerd takes to record that a container failed to start.
@@ -17,7 +21,10 @@ const FAILED_START_WINDOW: Duration = Duration::from_secs(30);
 pub(crate) struct Driver {
     pub(crate) mesh: Client,
     pub(crate) engine: Engine,
-    pub(crate) store: Store,
+    pub(crate) store: Arc<Store>,
+    pub(crate) resolvers: Arc<Resolvers>,
+    pub(crate) ports: Ports,
+    pub(crate) ipv6_turn: Turn,
     /// Held while leasing, because an address is briefly free when its reservation becomes a container's lease.
     pub(crate) leasing: Mutex<()>,
     /// Held while a network is replaced.
@@ -31,8 +38,10 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) fn new(mesh: Client, engine: Engine, store: Store, wake: SyncSender<()>) -> Self {
-        let (leasing, replacing, released, failed_start) = Default::default();
-        Self { mesh, engine, store, leasing, replacing, released, failed_start, wake }
+        let (store, runtime) = (Arc::new(store), Handle::current());
+        let (resolvers, ports) = (Arc::new(Resolvers::new(runtime.clone(), Arc::clone(&store))), Ports::new(runtime));
+        let (ipv6_turn, leasing, replacing, released, failed_start) = Default::default();
+        Self { mesh, engine, store, resolvers, ports, ipv6_turn, leasing, replacing, released, failed_start, wake }
     }
 
     pub(crate) fn note_failed_start(&self) {

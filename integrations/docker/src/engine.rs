@@ -4,9 +4,8 @@
 //! inspecting networks take no such lock.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -16,12 +15,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::driver::lock;
 use crate::error::{Error, Result};
 use crate::protocol::nullable;
 
 /// While dockerd starts, it accepts connections and does not answer. Each container that it restores waits this long.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Longer than the 25 s for which `systemctl` waits for a busy systemd. It prints two words.
 const SYSTEMCTL_LIMITS: Limits = Limits::new(Duration::from_secs(30), 4096);
@@ -40,13 +38,12 @@ const SYSTEMD_SOCKETS: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];
 #[derive(Debug, Clone)]
 pub(crate) struct Engine {
     client: Client,
-    root_directory: Arc<Mutex<PathBuf>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Info {
-    docker_root_dir: PathBuf,
+    server_version: String,
     #[serde(deserialize_with = "nullable")]
     pub(crate) default_address_pools: Vec<AddressPool>,
 }
@@ -63,6 +60,8 @@ pub(crate) struct AddressPool {
 pub(crate) struct NetworkDetails {
     pub(crate) name: String,
     pub(crate) internal: bool,
+    #[serde(rename = "EnableIPv6")]
+    pub(crate) ipv6: bool,
     pub(crate) attachable: bool,
     pub(crate) options: Value,
     pub(crate) labels: Value,
@@ -101,6 +100,13 @@ pub(crate) struct ContainerDetails {
     pub(crate) state: ContainerState,
     pub(crate) host_config: HostConfig,
     pub(crate) network_settings: NetworkSettings,
+    pub(crate) config: ContainerConfig,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct ContainerConfig {
+    pub(crate) hostname: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -142,7 +148,7 @@ pub(crate) struct EndpointSettings {
 
 impl Engine {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self { client: Client::new(socket), root_directory: Arc::default() }
+        Self { client: Client::new(socket) }
     }
 
     /// Whether dockerd is stopped or stopping while systemd holds its socket, so that any request would start it again. The
@@ -161,18 +167,14 @@ impl Engine {
         Ok(self.get("/info")?.unwrap_or_default())
     }
 
-    /// Docker's `data-root`. It is cached, because `/info` runs several programs.
-    pub(crate) fn root_directory(&self) -> Result<PathBuf> {
-        let cached = lock(&self.root_directory).clone();
-        if cached.exists() {
-            return Ok(cached);
+    /// Refuses the releases that crash when a container of a remote driver stops. It gives no verdict while dockerd starts.
+    pub(crate) fn check_version(&self) -> Result<()> {
+        match self.info().unwrap_or_default().server_version {
+            version if crashes_with_remote_drivers(&version) => Err(Error::Invalid(format!(
+                "cannot create the network: Docker {version} crashes when its containers stop; upgrade to 29.0.3 or later"
+            ))),
+            _ => Ok(()),
         }
-        if self.is_stopped() {
-            return Err(self.failure("GET", "/info", "dockerd is stopped".to_owned()));
-        }
-        let current = self.info()?.docker_root_dir;
-        lock(&self.root_directory).clone_from(&current);
-        Ok(current)
     }
 
     pub(crate) fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
@@ -241,6 +243,10 @@ impl Engine {
     }
 }
 
+fn crashes_with_remote_drivers(version: &str) -> bool {
+    matches!(version.split(['+', '-']).next(), Some("29.0.0" | "29.0.1" | "29.0.2"))
+}
+
 /// `states` are those of a socket unit and of its service, as `systemctl is-active` prints them.
 fn awaits_activation(states: &str) -> bool {
     let mut states = states.split_whitespace();
@@ -250,6 +256,12 @@ fn awaits_activation(states: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_first_releases_of_docker_29_are_refused() {
+        assert_eq!(["29.0.0-rc.1", "29.0.1", "29.0.2+dfsg1"].map(crashes_with_remote_drivers), [true; 3]);
+        assert_eq!(["28.5.2+dfsg4", "29.0.3", "29.0.10", ""].map(crashes_with_remote_drivers), [false; 4]);
+    }
 
     #[test]
     fn only_a_stopped_service_behind_an_active_socket_awaits_activation() {

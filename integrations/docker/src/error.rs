@@ -41,6 +41,27 @@ pub enum Error {
     /// A link cannot be configured.
     #[error("cannot configure the container's link: {0}")]
     Kernel(#[from] meshwork_sys::Error),
+    /// The rules for DNS or published ports cannot be changed.
+    #[error("cannot update the NAT rules: {0}; check that nft is installed and that the kernel has nft_nat")]
+    Nat(meshwork_sys::Error),
+    /// A host port cannot be reserved.
+    #[error("cannot publish {port}: {source}; choose another host port or address")]
+    Publish {
+        /// The mapping.
+        port: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A running container's network namespace cannot be entered.
+    #[error(
+        "cannot serve DNS in {container}: {source}; restart it, and check that dockerd shares its mounts with the host"
+    )]
+    Namespace {
+        /// The container's name.
+        container: String,
+        /// The cause.
+        source: meshwork_sys::Error,
+    },
     /// A container cannot be attached again.
     #[error(transparent)]
     Attach(#[from] AttachError),

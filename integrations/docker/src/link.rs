@@ -1,11 +1,11 @@
 //! An endpoint's veth pair. Docker moves one end into the container and configures it. The host end stays down, under a
 //! provisional name, until the container's lease exists.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use meshwork_api::link::Mac;
 use meshwork_sys::netlink::{InterfaceAddress, Link, Netlink, Scope, Veth};
-use meshwork_sys::tun;
+use meshwork_sys::{sysctl, tun};
 
 use crate::error::{Error, Result};
 use crate::state::Endpoint;
@@ -24,7 +24,7 @@ fn suffix(key: &str) -> &str {
     key.get(key.len().saturating_sub(10)..).unwrap_or(key)
 }
 
-pub(crate) fn create(key: &str, gateway: Ipv4Addr, mtu: u32, container_mac: Mac) -> Result<()> {
+pub(crate) fn create(key: &str, gateways: &[IpAddr], mtu: u32, container_mac: Mac) -> Result<()> {
     let (host, container) = (provisional_host_end(key), container_end(key));
     let mut netlink = Netlink::connect()?;
     let veth =
@@ -33,9 +33,12 @@ pub(crate) fn create(key: &str, gateway: Ipv4Addr, mtu: u32, container_mac: Mac)
     for name in [&host, &container] {
         let end = netlink.link(name)?.ok_or_else(missing)?;
         netlink.set_offload_limits(end.index, tun::GSO_MAX_SIZE, tun::GSO_MAX_SEGMENTS)?;
-        if *name == host {
-            let net = IpAddr::from(gateway).into();
-            netlink.add_address(end.index, &InterfaceAddress { net, scope: Scope::Link, nodad: false })?;
+        for gateway in gateways.iter().filter(|_| *name == host) {
+            if gateway.is_ipv6() {
+                sysctl::write(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
+            }
+            let net = (*gateway).into();
+            netlink.add_address(end.index, &InterfaceAddress { net, scope: Scope::Link, nodad: gateway.is_ipv6() })?;
         }
     }
     Ok(())

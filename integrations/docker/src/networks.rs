@@ -3,7 +3,7 @@
 //! Each network has its own link-local gateway. It links the IPAM driver's pool to the network driver's network, and it
 //! keeps the routes of a container on several networks apart.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -15,7 +15,7 @@ use crate::driver::Driver;
 use crate::error::{Error, Result};
 use crate::protocol::{AddressRequest, DRIVER, GATEWAY, NetworkOptions, NetworkRequest, PoolRequest};
 use crate::state::Network;
-use crate::{pools, replace};
+use crate::{ipv6, pools, replace};
 
 const FIRST_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 2, 1);
 
@@ -31,13 +31,11 @@ const MAX_NAMESPACE_LEN: usize = 56;
 /// The smallest MTU of a pod's link.
 const MIN_MTU: u32 = 1280;
 
-const IPV6_UNSUPPORTED: &str = "meshwork networks have no IPv6; create the network without --ipv6";
-
 pub(crate) const AUX_UNSUPPORTED: &str = "meshwork networks cannot reserve addresses; remove --aux-address";
 
 pub(crate) fn request_pool(driver: &Driver, request: &PoolRequest) -> Result<Value> {
     if request.v6 {
-        return Err(Error::Invalid(IPV6_UNSUPPORTED.to_owned()));
+        return ipv6::request_pool(driver, request);
     }
     if !request.sub_pool.is_empty() {
         return Err(Error::Invalid("all hosts allocate from the whole subnet; remove --ip-range".to_owned()));
@@ -65,7 +63,8 @@ pub(crate) fn request_pool(driver: &Driver, request: &PoolRequest) -> Result<Val
 }
 
 pub(crate) fn release_pool(driver: &Driver, request: &AddressRequest) -> Result<()> {
-    forget(driver, request.pool_id)
+    let IpAddr::V4(gateway) = request.pool_id else { return Ok(()) };
+    forget(driver, gateway)
 }
 
 /// Forgets a network that Docker has removed.
@@ -89,22 +88,23 @@ pub(crate) fn forget(driver: &Driver, gateway: Ipv4Addr) -> Result<()> {
 }
 
 pub(crate) fn create(driver: &Arc<Driver>, request: &NetworkRequest) -> Result<()> {
-    let configured = parse_options(&request.options)?;
-    if !request.ipv6.is_empty() {
-        return Err(Error::Invalid(IPV6_UNSUPPORTED.to_owned()));
-    }
+    let configured = Network { ipv6: !request.ipv6.is_empty(), ..parse_options(&request.options)? };
     let [ipam] = request.ipv4.as_slice() else {
         return Err(Error::Invalid("a meshwork network has one IPv4 subnet; use --subnet at most once".to_owned()));
     };
     if !ipam.aux_addresses.is_empty() {
         return Err(Error::Invalid(AUX_UNSUPPORTED.to_owned()));
     }
+    // A replacement has been checked as the original, and the next container is waiting for it.
+    if driver.store.read(|state| state.replacements.is_empty()) {
+        driver.engine.check_version()?;
+    }
     if ipam.address_space != DRIVER {
-        return replace::schedule(driver, &request.id, ipam, configured.pool.as_deref());
+        return replace::schedule(driver, &request.id, ipam, configured);
     }
     let gateway = ipam.gateway.parse::<Ipv4Net>().map_err(|_| Error::Unknown("network"))?.addr();
     let network = Network { id: request.id.clone(), subnet: driver.store.network(gateway)?.subnet, ..configured };
-    pools::check_owner(&driver.mesh, network.subnet, network.pool.as_deref())?;
+    pools::check_new(driver, &network)?;
     driver.store.update(|state| state.networks.insert(gateway, network))?;
     driver.wake();
     Ok(())
@@ -123,6 +123,10 @@ fn parse_options(options: &NetworkOptions) -> Result<Network> {
             "pool" if is_pool_name(value) => network.pool = Some(value.clone()),
             "pool" => return Err(invalid("use up to 63 letters, digits, `-`, `_` or `.`")),
             "isolated" => network.isolated = Some(boolean()?),
+            "service-names" if matches!(value.as_str(), "all" | "local") => {
+                network.local_service_names = value == "local";
+            }
+            "service-names" => return Err(invalid("use all or local")),
             "allow-policy-bypass" => network.allow_policy_bypass = boolean()?,
             "com.docker.network.driver.mtu" => {
                 let mtu = value.trim().parse::<u32>().ok().filter(|mtu| *mtu >= MIN_MTU);
@@ -132,7 +136,7 @@ fn parse_options(options: &NetworkOptions) -> Result<Network> {
             _ if key.starts_with("com.docker.") || key == "works.weave.multicast" => {}
             _ => {
                 return Err(invalid(
-                    "the options are pool, isolated, allow-policy-bypass and com.docker.network.driver.mtu",
+                    "the options are pool, isolated, service-names, allow-policy-bypass and com.docker.network.driver.mtu",
                 ));
             }
         }
@@ -156,7 +160,7 @@ pub(crate) fn resolve(driver: &Driver, gateway: Ipv4Addr) -> Result<Network> {
     let accepted = driver.store.update(|state| {
         let taken = state.networks.values().any(|other| other.namespace == namespace && other.id != network.id);
         let stored = state.networks.get_mut(&gateway).filter(|stored| !taken && stored.id == network.id)?;
-        stored.namespace.clone_from(&namespace);
+        (stored.name, stored.namespace) = (name.clone(), namespace.clone());
         Some(stored.clone())
     })?;
     accepted.ok_or_else(|| {
@@ -202,9 +206,13 @@ mod tests {
         assert_eq!(parse("pool", "db").unwrap().pool_name(), "db");
         assert_eq!(parse("com.docker.network.driver.mtu", "1300").unwrap().mtu, Some(1300));
         assert_eq!(parse("works.weave.multicast", "true").unwrap(), Network::default());
-        for (key, value) in
-            [("isolated", "maybe"), ("pool", ""), ("com.docker.network.driver.mtu", "9"), ("isolate", "")]
-        {
+        for (key, value) in [
+            ("isolated", "maybe"),
+            ("pool", ""),
+            ("com.docker.network.driver.mtu", "9"),
+            ("isolate", ""),
+            ("service-names", "near"),
+        ] {
             assert!(parse(key, value).unwrap_err().to_string().contains(key));
         }
     }

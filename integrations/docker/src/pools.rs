@@ -4,6 +4,7 @@ use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest, PoolState};
 
+use crate::driver::Driver;
 use crate::error::{Error, Result};
 use crate::state::Network;
 
@@ -26,12 +27,19 @@ pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
     }
 }
 
-/// Checks that a pool with this subnet can be the network's. `named` is its `pool` option. The network's name is not known
-/// yet, so any default pool may be its own.
-pub(crate) fn check_owner(mesh: &Client, subnet: Option<Ipv4Net>, named: Option<&str>) -> Result<()> {
-    let Some(subnet) = subnet else { return Ok(()) };
-    let Some(Pool { name, .. }) = overlapping(mesh, subnet)? else { return Ok(()) };
-    if named.map_or(name.starts_with("docker-"), |named| named == name) {
+/// Checks a network that is being created against the existing pools. Docker reveals its name only afterwards, so without the
+/// `pool` option, any default pool may be its own unless another network of this host has it.
+pub(crate) fn check_new(driver: &Driver, network: &Network) -> Result<()> {
+    if let Some(name) = &network.pool
+        && let Some(pool) = driver.mesh.pools().ok().as_ref().and_then(|pools| pools.active(name))
+    {
+        return check_settings(network, pool);
+    }
+    let Some(subnet) = network.subnet else { return Ok(()) };
+    let Some(Pool { name, .. }) = overlapping(&driver.mesh, subnet)? else { return Ok(()) };
+    let has_it = |other: &Network| other.pool.is_none() && other.pool_name() == name;
+    let is_taken = driver.store.read(|state| state.networks.values().any(has_it));
+    if network.pool.is_none() && name.starts_with("docker-") && !is_taken {
         return Ok(());
     }
     Err(Error::Invalid(format!(
@@ -52,16 +60,20 @@ pub(crate) fn ensure(mesh: &Client, network: &Network) -> Result<Pool> {
         let (cidr, isolated) = (network.subnet, network.isolated.unwrap_or(true));
         return Ok(mesh.create_pool(&PoolRequest { name, cidr, isolated, prefix_length: None })?);
     };
+    check_settings(network, pool).map(|()| pool.clone())
+}
+
+pub(crate) fn check_settings(network: &Network, pool: &Pool) -> Result<()> {
     // A pool that the user named is taken as it is.
     let isolated = network.isolated.unwrap_or(network.pool.is_none() || pool.isolated);
     if network.subnet.is_some_and(|subnet| subnet != pool.cidr) || isolated != pool.isolated {
         return Err(Error::Invalid(format!(
-            "cannot use the network: its pool {name} has other settings; create the network again with \
+            "cannot use the network: its pool {} has other settings; create the network again with \
              --subnet {} --opt isolated={}",
-            pool.cidr, pool.isolated
+            pool.name, pool.cidr, pool.isolated
         )));
     }
-    Ok(pool.clone())
+    Ok(())
 }
 
 /// Returns false while a container on any host uses the pool.

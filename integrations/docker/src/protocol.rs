@@ -1,9 +1,9 @@
 //! Messages of libnetwork's remote network and IPAM driver protocols. Go encodes empty maps and lists as `null`.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
@@ -12,6 +12,10 @@ pub(crate) const DRIVER: &str = "meshwork";
 
 /// The key of a pool's gateway, and the type of a request for it.
 pub(crate) const GATEWAY: &str = "com.docker.network.gateway";
+
+/// IP protocol numbers.
+pub(crate) const TCP: u8 = 6;
+pub(crate) const UDP: u8 = 17;
 
 /// Reads `null` as the default value.
 pub(crate) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
@@ -34,7 +38,7 @@ pub(crate) struct PoolRequest {
 pub(crate) struct AddressRequest {
     /// The network's gateway.
     #[serde(rename = "PoolID")]
-    pub(crate) pool_id: Ipv4Addr,
+    pub(crate) pool_id: IpAddr,
     #[serde(default)]
     pub(crate) address: String,
     #[serde(default, deserialize_with = "nullable")]
@@ -75,7 +79,7 @@ pub(crate) struct IpamData {
     pub(crate) aux_addresses: BTreeMap<String, Value>,
 }
 
-/// The request of `CreateEndpoint`, `Join`, `Leave` and `DeleteEndpoint`.
+/// The request of `CreateEndpoint`, `Join`, `Leave` and the calls for external connectivity.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct EndpointRequest {
@@ -96,6 +100,8 @@ pub(crate) struct EndpointRequest {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Interface {
     pub(crate) address: String,
+    #[serde(rename = "AddressIPv6")]
+    pub(crate) address6: String,
     pub(crate) mac_address: String,
 }
 
@@ -103,7 +109,19 @@ pub(crate) struct Interface {
 #[serde(default)]
 pub(crate) struct EndpointOptions {
     #[serde(rename = "com.docker.network.portmap", deserialize_with = "nullable")]
-    pub(crate) published_ports: Vec<Value>,
+    pub(crate) published_ports: Vec<PortBinding>,
+}
+
+/// One port of `--publish`. A host port of 0 stands for any.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct PortBinding {
+    pub(crate) proto: u8,
+    pub(crate) port: u16,
+    #[serde(rename = "HostIP", deserialize_with = "nullable")]
+    pub(crate) host_ip: String,
+    pub(crate) host_port: u16,
+    pub(crate) host_port_end: u16,
 }
 
 #[derive(Debug, Serialize)]
@@ -113,6 +131,8 @@ pub(crate) struct JoinResponse {
     /// Without one, Docker adds an interface on `docker_gwbridge` for the default route and published ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) gateway: Option<Ipv4Addr>,
+    #[serde(rename = "GatewayIPv6", skip_serializing_if = "Option::is_none")]
+    pub(crate) gateway6: Option<Ipv6Addr>,
     pub(crate) static_routes: Vec<StaticRoute>,
     pub(crate) disable_gateway_service: bool,
 }
@@ -127,15 +147,15 @@ pub(crate) struct InterfaceName {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct StaticRoute {
-    destination: Ipv4Net,
+    destination: IpNet,
     route_type: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
-    next_hop: Option<Ipv4Addr>,
+    next_hop: Option<IpAddr>,
 }
 
 impl StaticRoute {
     /// A route through a next hop, or else directly on the link.
-    pub(crate) fn new(destination: Ipv4Net, next_hop: Option<Ipv4Addr>) -> Self {
+    pub(crate) fn new(destination: IpNet, next_hop: Option<IpAddr>) -> Self {
         Self { destination, route_type: u8::from(next_hop.is_none()), next_hop }
     }
 }

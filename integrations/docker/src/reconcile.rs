@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use meshwork_api::model::{Lease, Status};
+use meshwork_api::model::{Lease, Status, StatusReport};
 
 use crate::driver::Driver;
 use crate::engine::NetworkDetails;
-use crate::error::{FailureLog, NOT_READY, Result};
+use crate::error::{Error, FailureLog, NOT_READY, Result};
+use crate::report::Reporter;
 use crate::state::{Endpoint, Network, State};
 use crate::{addresses, endpoints, link, names, networks, pools, replace};
 
@@ -53,12 +54,26 @@ struct Reconciler<'a> {
     refused_removals: BTreeMap<String, Instant>,
     awaits_network: bool,
     failures: Vec<String>,
+    /// The failures that make the node unhealthy.
+    problems: Vec<String>,
+    reporter: Reporter,
 }
 
 impl<'a> Reconciler<'a> {
     fn new(driver: &'a Driver) -> Self {
         let (missing_before, missing, settled, refused_removals, awaits_network, failures) = Default::default();
-        Self { driver, missing_before, missing, settled, refused_removals, awaits_network, failures }
+        let (problems, reporter) = (Vec::new(), Reporter::new(driver.mesh.socket()));
+        Self {
+            driver,
+            missing_before,
+            missing,
+            settled,
+            refused_removals,
+            awaits_network,
+            failures,
+            problems,
+            reporter,
+        }
     }
 
     /// Returns the failures.
@@ -72,6 +87,8 @@ impl<'a> Reconciler<'a> {
         self.settled.retain(|id| state.networks.values().any(|network| network.id == *id));
         self.refused_removals.retain(|name, _| state.pool_removals.contains(name));
         let is_unused = state.networks.is_empty() && state.replacements.is_empty();
+        let node = self.driver.mesh.get::<StatusReport>("/v1/status").ok();
+        self.serve_containers(node.as_ref(), &state);
         let polls_docker = !is_unused && !self.driver.engine.is_stopped();
         for id in state.replacements.keys().filter(|_| polls_docker) {
             let replaced = self.replacement(id);
@@ -81,13 +98,31 @@ impl<'a> Reconciler<'a> {
         let leases = self.note("list", "leases", leases);
         for (gateway, network) in state.networks.iter().filter(|_| polls_docker) {
             let reconciled = self.network(*gateway, network, &state, leases.as_deref());
-            self.note("update network", &network.id, reconciled);
+            self.note("update network", network.label(), reconciled);
         }
         for name in state.pool_removals.iter().filter(|_| leases.is_some()) {
             let removed = self.remove_pool(name, &state);
             self.note("remove pool", name, removed);
         }
+        let (state, problems) = (self.driver.store.read(State::clone), std::mem::take(&mut self.problems));
+        let reported = self.reporter.update(&state, node.as_ref(), problems);
+        self.failures.extend(reported.err().map(|error| error.to_string()));
         std::mem::take(&mut self.failures)
+    }
+
+    /// Maintains DNS and published ports. They must not wait for dockerd.
+    fn serve_containers(&mut self, node: Option<&StatusReport>, state: &State) {
+        let Driver { resolvers, ports, store, .. } = self.driver;
+        if let Some(node) = node {
+            resolvers.configure(&node.status);
+        }
+        for netns in resolvers.namespaces() {
+            let name = state.endpoints_in(&netns).find_map(|endpoint| endpoint.own_names().next());
+            self.note("serve DNS in", name.unwrap_or(&netns), resolvers.update(&netns));
+        }
+        if !state.networks.is_empty() {
+            self.note("publish", "ports", ports.reconcile(store));
+        }
     }
 
     fn remove_pool(&mut self, name: &str, state: &State) -> Result<()> {
@@ -121,17 +156,32 @@ impl<'a> Reconciler<'a> {
             let is_gone = self.is_gone(&format!("{gateway} {}", stored.id));
             return if is_gone { networks::forget(self.driver, gateway) } else { Ok(()) };
         };
+        // Earlier releases did not store the name.
+        if stored.name != details.name {
+            let name = |network: &mut Network| network.name.clone_from(&details.name);
+            self.driver
+                .store
+                .update(|state| state.networks.get_mut(&gateway).filter(|it| it.id == stored.id).map(name))?;
+        }
         let network = networks::resolve(self.driver, gateway)?;
         let Some(leases) = leases else { return Ok(()) };
         for (key, endpoint) in state.endpoints.iter().filter(|(_, endpoint)| endpoint.gateway == gateway) {
             let lease = leases.iter().find(|lease| lease.sandbox == *key && lease.interface == addresses::INTERFACE);
             let reconciled = self.endpoint(key, endpoint, &network, &details, lease);
-            self.note("update endpoint", &endpoint.id, reconciled);
+            self.note("update container", endpoint.own_names().next().unwrap_or(&endpoint.id), reconciled);
         }
         if !self.settled.contains(&network.id) {
             pools::ensure(&self.driver.mesh, &network)?;
             if self.start_failed_containers(&details.name)? {
                 self.settled.insert(network.id);
+            }
+        } else if let Some(pool) = self.driver.mesh.pools()?.active(&network.pool_name()) {
+            // Another host may have replaced the pool.
+            pools::check_settings(&network, pool)?;
+            if pool.used >= pool.size {
+                let remedy = "remove containers, or create the network again with a larger --subnet";
+                self.reporter
+                    .warn(format!("no further container can start on {}: its pool is full; {remedy}", details.name));
             }
         }
         Ok(())
@@ -152,8 +202,8 @@ impl<'a> Reconciler<'a> {
         // A lease that meshd recovered from its peers has lost its network.
         let wanted = Some(addresses::lease_network(network, joined.bypasses_policy));
         match lease.filter(|lease| lease.routed && lease.pod.name == name && lease.network.as_deref() == wanted) {
-            Some(_) if endpoint.names.contains(name) => Ok(()),
-            Some(lease) => names::publish(self.driver, key, lease),
+            Some(_) if endpoint.names.contains(name) && endpoint.hostname.is_some() => Ok(()),
+            Some(lease) => names::publish(self.driver, key, network, lease),
             // The container is stopping, or the host has rebooted.
             None if !link::exists(key, endpoint)? => Ok(()),
             None => {
@@ -198,6 +248,14 @@ impl<'a> Reconciler<'a> {
     }
 
     fn note<T>(&mut self, operation: &str, id: &str, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.failures.push(format!("failed to {operation} {id:.12}: {error}"))).ok()
+        let record = |error: Error| {
+            let failure = format!("failed to {operation} {id}: {error}");
+            // meshd reports its own faults, and dockerd may have been stopped on purpose.
+            if !matches!(error.classify(), Error::NotReady(_) | Error::Runtime { .. }) {
+                self.problems.push(failure.clone());
+            }
+            self.failures.push(failure);
+        };
+        result.map_err(record).ok()
     }
 }

@@ -16,6 +16,7 @@ use crate::driver::{Driver, lock};
 use crate::error::{Error, Result};
 use crate::pools;
 use crate::protocol::{DRIVER, IpamData};
+use crate::state::Network;
 
 /// The address space of Docker's built-in IPAM.
 const BUILT_IN: &str = "LocalDefault";
@@ -27,12 +28,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Validates a network that is being created, and starts its replacement.
-pub(crate) fn schedule(driver: &Arc<Driver>, id: &str, ipam: &IpamData, pool: Option<&str>) -> Result<()> {
+pub(crate) fn schedule(driver: &Arc<Driver>, id: &str, ipam: &IpamData, configured: Network) -> Result<()> {
     if ipam.address_space != BUILT_IN {
         return Err(Error::Invalid(format!("a meshwork network needs its own addresses; use --ipam-driver {DRIVER}")));
     }
     let subnet = chosen_subnet(driver, ipam.pool)?;
-    pools::check_owner(&driver.mesh, subnet, pool)?;
+    pools::check_new(driver, &Network { subnet, ..configured })?;
     driver.store.update(|state| state.replacements.insert(id.to_owned(), subnet))?;
     let (driver, id) = (Arc::clone(driver), id.to_owned());
     let poll = move || {
@@ -70,6 +71,7 @@ pub(crate) fn replace(driver: &Driver, id: &str) -> Result<bool> {
             "Driver": DRIVER,
             "IPAM": { "Driver": DRIVER, "Config": config },
             "Internal": original.internal,
+            "EnableIPv6": original.ipv6,
             "Attachable": original.attachable,
             "Options": original.options,
             "Labels": original.labels,

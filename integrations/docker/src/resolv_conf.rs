@@ -1,4 +1,6 @@
 //! Edits of a container's `resolv.conf` (sans-I/O). Each is idempotent and keeps unrelated lines.
+//!
+//! The driver does not edit the file. These functions remain because they are a released interface.
 
 use std::net::IpAddr;
 

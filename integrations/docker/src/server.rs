@@ -60,12 +60,13 @@ fn call(driver: &Arc<Driver>, method: &str, body: &[u8]) -> Result<Option<Value>
         "NetworkDriver.CreateEndpoint" => endpoints::create(driver, &parse(body)?)?,
         "NetworkDriver.Join" => json!(endpoints::join(driver, &parse(body)?)?),
         "NetworkDriver.Leave" => endpoints::leave(driver, &parse(body)?).map(empty)?,
+        "NetworkDriver.ProgramExternalConnectivity" | "NetworkDriver.RevokeExternalConnectivity" => {
+            driver.ports.set(&driver.store, &parse(body)?).map(empty)?
+        }
         "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
         // ReleasePool and ReleaseAddress follow the first two, and also end a creation that failed halfway.
         "NetworkDriver.DeleteNetwork"
         | "NetworkDriver.DeleteEndpoint"
-        | "NetworkDriver.ProgramExternalConnectivity"
-        | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return Ok(None),

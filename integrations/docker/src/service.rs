@@ -60,6 +60,10 @@ pub fn run(flags: &Flags) -> Result<()> {
     meshwork_logging::start(&flags.log, flags.log_format)
         .map_err(|error| Error::Invalid(format!("invalid value for --log: {error}")))?;
     meshwork_supervisor::install();
+    // Each container, pending DNS query and published port needs a socket.
+    if let Err(error) = meshwork_sys::process::raise_open_file_limit() {
+        tracing::warn!(%error, "failed to raise the open file limit");
+    }
     let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::io("start the runtime"))?;
     let served = runtime.block_on(serve(flags));
     meshwork_supervisor::begin_shutdown();

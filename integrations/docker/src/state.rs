@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::driver::lock;
 use crate::error::{Error, Result};
+use crate::ports::Port;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,11 +30,25 @@ pub(crate) struct State {
     pub(crate) pool_removals: BTreeSet<String>,
 }
 
+impl State {
+    /// The endpoints of the container with this network namespace.
+    pub(crate) fn endpoints_in(&self, netns: &str) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.values().filter(move |endpoint| endpoint.joined.as_ref().is_some_and(|it| it.netns == netns))
+    }
+
+    /// That container's networks, with their gateways.
+    pub(crate) fn networks_in(&self, netns: &str) -> impl Iterator<Item = (&Ipv4Addr, &Network)> {
+        self.endpoints_in(netns).filter_map(|endpoint| self.networks.get_key_value(&endpoint.gateway))
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Network {
     /// Empty between `RequestPool` and `CreateNetwork`.
     pub(crate) id: String,
+    /// Its name in Docker. Empty until Docker's API has reported it.
+    pub(crate) name: String,
     /// The containers' namespace for DNS and policy. Empty until Docker's API has reported the network's name.
     pub(crate) namespace: String,
     pub(crate) subnet: Option<Ipv4Net>,
@@ -41,11 +56,19 @@ pub(crate) struct Network {
     pub(crate) isolated: Option<bool>,
     pub(crate) mtu: Option<u32>,
     pub(crate) internal: bool,
-    /// Containers may publish ports although that bypasses network policy.
+    pub(crate) ipv6: bool,
+    /// Aliases, which include Compose's service names, are not shared with other hosts.
+    pub(crate) local_service_names: bool,
+    /// Docker publishes the containers' ports itself, although that bypasses network policy.
     pub(crate) allow_policy_bypass: bool,
 }
 
 impl Network {
+    /// What messages call it.
+    pub(crate) fn label(&self) -> &str {
+        if self.name.is_empty() { &self.id } else { &self.name }
+    }
+
     pub(crate) fn pool_name(&self) -> String {
         self.pool.clone().unwrap_or_else(|| format!("docker-{}", self.namespace))
     }
@@ -58,6 +81,7 @@ pub(crate) struct Endpoint {
     pub(crate) gateway: Ipv4Addr,
     /// Absent while it is being leased.
     pub(crate) address: Option<Ipv4Addr>,
+    pub(crate) address6: Option<Ipv6Addr>,
     /// Docker's endpoint ID; empty before `CreateEndpoint`.
     pub(crate) id: String,
     /// The name that `meshd` gave the host end of the link.
@@ -67,12 +91,31 @@ pub(crate) struct Endpoint {
     pub(crate) container: Option<Container>,
     /// The published DNS names, once they include the aliases.
     pub(crate) names: BTreeSet<String>,
+    /// Known once the container has started, like its aliases.
+    pub(crate) hostname: Option<String>,
+    #[serde(default)]
+    pub(crate) aliases: Vec<String>,
+    /// The ports that the driver publishes.
+    #[serde(default)]
+    pub(crate) ports: Vec<Port>,
 }
 
 impl Endpoint {
     pub(crate) fn new(gateway: Ipv4Addr) -> Self {
-        let (address, id, host_interface, joined, container, names) = Default::default();
-        Self { gateway, address, id, host_interface, joined, container, names }
+        let (address, address6, id, host_interface, joined, container, names, hostname, aliases, ports) =
+            Default::default();
+        Self { gateway, address, address6, id, host_interface, joined, container, names, hostname, aliases, ports }
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.address.map(IpAddr::V4).into_iter().chain(self.address6.map(IpAddr::V6))
+    }
+
+    /// The names that stand for this one container: its name, short ID and host name.
+    pub(crate) fn own_names(&self) -> impl Iterator<Item = &str> {
+        let container = self.container.as_ref();
+        let (name, id) = (container.map(|it| it.pod.name.as_str()), container.and_then(|it| it.id.get(..12)));
+        [name, id, self.hostname.as_deref()].into_iter().flatten()
     }
 }
 
@@ -81,7 +124,7 @@ pub(crate) struct Joined {
     pub(crate) netns: String,
     /// The destinations routed through this link. Docker fails if two links of a container have the same one.
     pub(crate) routes: BTreeSet<Ipv4Net>,
-    /// The container has published ports, and its network does not allow them beside a policy controller.
+    /// Docker publishes the container's ports, and its network does not allow that beside a policy controller.
     #[serde(default)]
     pub(crate) bypasses_policy: bool,
 }
@@ -97,6 +140,8 @@ pub(crate) struct Container {
 pub(crate) struct Store {
     path: PathBuf,
     state: Mutex<State>,
+    /// Orders the changes, so that DNS queries can read the state while one is written to disk.
+    writing: Mutex<()>,
 }
 
 impl Store {
@@ -112,7 +157,7 @@ impl Store {
             }
         };
         let state = read().map_err(Error::io(format!("read {}", path.display())))?;
-        Ok(Self { path, state: Mutex::new(state) })
+        Ok(Self { path, state: Mutex::new(state), writing: Mutex::default() })
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
@@ -121,12 +166,12 @@ impl Store {
 
     /// Applies a change only if it can be written.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T> {
-        let mut state = lock(&self.state);
-        let mut changed = state.clone();
+        let _writing = lock(&self.writing);
+        let mut changed = self.read(State::clone);
         let result = change(&mut changed);
-        if changed != *state {
+        if self.read(|state| changed != *state) {
             write_atomically(&self.path, &changed).map_err(Error::io(format!("write {}", self.path.display())))?;
-            *state = changed;
+            *lock(&self.state) = changed;
         }
         Ok(result)
     }

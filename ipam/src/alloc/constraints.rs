@@ -61,7 +61,9 @@ pub(super) fn choose_ipv4(view: &View<'_>, request: &LeaseRequest) -> Option<Ipv
 
 pub(super) fn choose_ipv6(view: &View<'_>, request: &LeaseRequest) -> Option<Ipv6Addr> {
     let claimed = match request.claim {
-        Some(Claim::InUse { ipv6 }) => ipv6.filter(|address| claims_orphan(view, request, (*address).into())),
+        Some(Claim::InUse { ipv6 }) => {
+            ipv6.filter(|address| view.space.is_free6(*address) || claims_orphan(view, request, (*address).into()))
+        }
         _ => None,
     };
     claimed.or_else(|| retained(view, request, Lease::ipv6)).or_else(|| view.space.next6())

@@ -250,6 +250,10 @@ impl AddressSpace {
         self.free6.next(None).map(|number| self.own6.address(number))
     }
 
+    pub(crate) fn is_free6(&self, address: Ipv6Addr) -> bool {
+        self.own6.used().contains(&address) && self.free6.is_free(self.own6.number_of(address))
+    }
+
     pub(crate) fn own6(&self) -> &OwnPrefixes {
         &self.own6
     }

@@ -53,12 +53,14 @@ pub(super) fn name() -> String {
 pub(super) fn sources() -> Vec<Source> {
     let mut sources = Vec::from(FILES.map(|(name, path)| Source::new(format!("host/{name}"), path, |_| read(path))));
     sources.push(Source::new("host/sysctls.txt", "/proc/sys/net", |_| Ok(sysctls().into_bytes())));
-    for program in ["meshd", "mesh-npc", "nft"] {
+    for program in ["meshd", "mesh-npc", "mesh-docker", "dockerd", "nft"] {
         let mut version = Command::new(program);
         version.arg("--version");
         sources.push(Source::command(format!("versions/{program}.txt"), Content::Text, version));
     }
-    for (program, unit) in [("meshd", "meshwork.service"), ("mesh-npc", "mesh-npc.service")] {
+    for (program, unit) in
+        [("meshd", "meshwork.service"), ("mesh-npc", "mesh-npc.service"), ("mesh-docker", "mesh-docker.service")]
+    {
         let mut journal = Command::new("journalctl");
         journal.args(["--no-pager", "--quiet", "--output", "short-iso-precise", "--lines", LOG_LINES, "--unit", unit]);
         sources.push(Source::new(format!("logs/{program}.log"), format!("journalctl --unit {unit}"), move |timeout| {

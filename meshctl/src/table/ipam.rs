@@ -1,5 +1,6 @@
 //! `meshctl ipam`, `drain` and `ps`.
 
+use meshwork_api::docker::DockerStatus;
 use meshwork_api::link::LinkMacs;
 use meshwork_api::model::{Drained, Ipam, IpamPeer, Lease, Leases, PeerState, PodIdentity, Witness};
 
@@ -30,15 +31,20 @@ pub(crate) fn ipam(response: &Ipam, width: Width) -> String {
 }
 
 /// One line per lease, starting with the columns of `weave ps`.
-pub(crate) fn pods(response: &Leases, width: Width) -> String {
+pub(crate) fn pods(response: &Leases, docker: &DockerStatus, width: Width) -> String {
     let row = |lease: &Lease| {
         let mac = LinkMacs::of(lease).filter(|_| !lease.address_only).map(|macs| macs.pod.to_string());
+        // Docker names and configures a container's interface, which therefore differs from the lease.
+        let (mac, addresses, interface) = match docker.containers().find(|actual| actual.sandbox == lease.sandbox) {
+            Some(actual) => (actual.mac.clone(), &actual.addresses, &actual.interface),
+            None => (mac.unwrap_or_default(), &lease.addresses, &lease.interface),
+        };
         [
             sandbox(&lease.sandbox, width),
-            mac.unwrap_or_default(),
-            list(&lease.addresses),
+            mac,
+            list(addresses),
             pod_name(&lease.pod),
-            lease.interface.clone(),
+            interface.clone(),
             lease.netns.clone(),
             list(lease.pod.labels.iter().map(|(key, value)| format!("{key}={value}"))),
         ]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use meshwork_api::docker::{DockerNetwork, DockerStatus};
 use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport, TcpFallback};
 use meshwork_api::vpc::VpcRoutes;
 use serde::Serialize;
@@ -43,6 +44,9 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     }
     if let Some(routes) = &report.vpc_routes {
         vpc_routes(&mut text, routes);
+    }
+    if let Some(driver) = &report.docker {
+        docker(&mut text, driver);
     }
     text.0
 }
@@ -159,6 +163,18 @@ fn vpc_routes(text: &mut Lines, routes: &VpcRoutes) {
     text.lines("Interface", Some(&routes.interface).filter(|id| !id.is_empty()));
     text.line("Routes", format!("{installed} installed, {over_quota} over quota, {blocked} blocked"));
     text.lines("Note", &routes.notes);
+}
+
+fn docker(text: &mut Lines, driver: &DockerStatus) {
+    let network = |DockerNetwork { name, pool, containers, local_service_names, .. }: &DockerNetwork| {
+        let scope = if *local_service_names { "local" } else { "all" };
+        format!("{name} (pool {pool}, service-names={scope}, containers: {})", containers.len())
+    };
+    text.service("docker");
+    text.line("Driver", if driver.running { "running" } else { "not running" });
+    text.lines("Network", driver.networks.iter().map(network));
+    let publishing = driver.containers().filter(|container| !container.ports.is_empty());
+    text.lines("Published", publishing.map(|container| format!("{}: {}", container.name, list(&container.ports))));
 }
 
 fn health(response: &Status) -> &'static str {

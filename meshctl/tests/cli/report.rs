@@ -76,6 +76,7 @@ fn without_a_daemon_the_report_has_the_host_and_explains_the_rest() {
     assert!(report.text("network/links.txt").contains("1: lo "));
     assert!(report.text("host/sysctls.txt").contains("net/ipv4/conf/lo/rp_filter = "));
     assert_eq!(report.text("logs/meshd.log"), "invalid peer [redacted]\n");
+    assert_eq!(report.text("logs/mesh-docker.log"), report.text("logs/meshd.log"));
     assert_eq!(report.text("metrics/meshd.txt"), "up 1\n");
     report.assert_missing("api/status.json", "start meshd");
     report.assert_missing("firewall/nftables.txt", "not permitted");

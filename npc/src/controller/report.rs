@@ -78,7 +78,7 @@ fn faults(state: &State) -> impl Iterator<Item = String> {
     input_faults(state).chain(unlinked).chain(docker_bypass(state)).chain(doubted.collect::<Vec<_>>())
 }
 
-/// Names the containers that published ports before this controller first started. `mesh-docker` refuses later ones.
+/// Names the containers that published ports before this controller first started. Later ones publish through the mesh link.
 fn docker_bypass(state: &State) -> Option<String> {
     let bypassing = state.links.values().filter(|pod| pod.bypasses_policy);
     let mut names: Vec<String> = bypassing.map(|pod| pod.name.to_string()).collect();
@@ -90,7 +90,7 @@ fn docker_bypass(state: &State) -> Option<String> {
     (!names.is_empty()).then(|| {
         format!(
             "Docker container {}: published ports and outbound traffic use docker_gwbridge, where policy does not apply; \
-             run it without --publish, or create its network again with --opt allow-policy-bypass=true",
+             restart it to publish them through the mesh link",
             names.join(", ")
         )
     })

@@ -1,6 +1,6 @@
 //! Pod routes: lease an address, confirm the link, release.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use axum::Json;
@@ -40,7 +40,7 @@ pub(super) async fn lease(State(services): State<Services>, Body(body): Body<Flo
     }
     check(&request)?;
     let declaration = floating::declaration(&request, &body.floating)?;
-    let outcome = lease_and_declare(&services, request, &declaration).await;
+    let outcome = lease_and_declare(&services, request, body.ipv6, &declaration).await;
     if outcome.is_err() {
         services.node.abort_floating(declaration.key).await?;
     }
@@ -50,6 +50,7 @@ pub(super) async fn lease(State(services): State<Services>, Body(body): Body<Flo
 async fn lease_and_declare(
     services: &Services,
     request: LeaseRequest,
+    ipv6: Option<Ipv6Addr>,
     declaration: &Declaration,
 ) -> Result<Lease, ApiError> {
     if let Some(IpAddr::V4(address)) = request.address {
@@ -57,7 +58,7 @@ async fn lease_and_declare(
     }
     floating::reserve(services, declaration).await?;
     let is_new = services.allocator.view().leases.get(&declaration.key).is_none();
-    let lease = create_lease(services, request).await?;
+    let lease = create_lease(services, request, ipv6).await?;
     let committed = services.node.commit_floating(declaration.clone()).await?;
     if committed.is_err() && is_new {
         services.allocator.release(lease.sandbox.clone(), Some(lease.interface.clone())).await?;
@@ -66,10 +67,14 @@ async fn lease_and_declare(
     Ok(lease)
 }
 
-pub(super) async fn create_lease(services: &Services, request: LeaseRequest) -> Result<Lease, ApiError> {
+pub(super) async fn create_lease(
+    services: &Services,
+    request: LeaseRequest,
+    ipv6: Option<Ipv6Addr>,
+) -> Result<Lease, ApiError> {
     check(&request)?;
     let mtu = request.mtu;
-    let lease = match super::pools::lease(services, into_ipam(request).await?, LEASE_DEADLINE).await {
+    let lease = match super::pools::lease(services, into_ipam(request, ipv6).await?, LEASE_DEADLINE).await {
         Ok(lease) => lease,
         Err(error) => return Err(refused(services, error).await?),
     };
@@ -148,7 +153,7 @@ pub(super) fn check(request: &LeaseRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn into_ipam(request: LeaseRequest) -> Result<ipam::LeaseRequest, ApiError> {
+async fn into_ipam(request: LeaseRequest, ipv6: Option<Ipv6Addr>) -> Result<ipam::LeaseRequest, ApiError> {
     let LeaseRequest {
         sandbox, interface, netns, pod, address, claim, pool, network, address_only, masquerade, ..
     } = request;
@@ -164,6 +169,7 @@ async fn into_ipam(request: LeaseRequest) -> Result<ipam::LeaseRequest, ApiError
     };
     let claim = match (claim, wished) {
         (false, _) => None,
+        (true, Some(_)) if ipv6.is_some() => Some(Claim::InUse { ipv6 }),
         (true, Some(address)) => Some(claimed(&sandbox, &interface, address).await),
         (true, None) => return Err(ApiError::bad_request("`claim` needs an address", "set `address`")),
     };

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use meshwork_api::docker::DockerStatus;
 use meshwork_api::policy::controller_socket;
 use meshwork_api::sidecar::{self, Sidecar};
 use meshwork_api::vpc::{REPORT_INTERVAL, VpcRoutes};
@@ -41,7 +42,7 @@ pub(super) fn remove_runtime_files(socket: &Path) {
     accounting::restore(&controller_socket(socket));
     let sockets = [socket.to_owned(), controller_socket(socket)].into_iter().filter(|path| is_stale_socket(path));
     for path in sockets
-        .chain([Health::sidecar_report(socket), VpcRoutes::path(socket)])
+        .chain([Health::sidecar_report(socket), VpcRoutes::path(socket), DockerStatus::path(socket)])
         .chain(RUNTIME_FILES.map(|suffix| runtime_files::beside(socket, suffix)))
     {
         if let Err(error) = runtime_files::remove(&path) {

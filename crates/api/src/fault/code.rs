@@ -61,6 +61,8 @@ codes! {
     STORED_SECRET_MISMATCH = "stored_secret_mismatch", "compare the Secret with `meshctl secret status`";
     SIDECAR_FAULT = "sidecar_fault", "read the log of mesh-cluster";
     VPC_ROUTES_FAILED = "vpc_routes_failed", "read the log of mesh-aws";
+    DOCKER_DRIVER_DOWN = "docker_driver_down", "start mesh-docker.service, and read its log";
+    DOCKER_NETWORK_FAILED = "docker_network_failed", "read the log of mesh-docker";
     RANGE_REFUSED = "range_refused", "correct --ipam-range";
     RANGE_OVERLAP = "range_overlap", "change one of the ranges";
     PEER_INCOMPATIBLE = "peer_incompatible", "install the same version on both nodes";

@@ -21,13 +21,17 @@ pub struct FloatingLeaseRequest {
     /// Floating IPv4 addresses that the pod may take; at most 16. A repeated request replaces them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating: Vec<IpAddr>,
+    /// With `claim`: the IPv6 address that the sandbox's interface has beside `address`. A new lease gets it if it is free
+    /// and in this node's prefix, and another one otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6: Option<std::net::Ipv6Addr>,
 }
 
 impl FloatingLeaseRequest {
     /// A request that declares these addresses.
     #[must_use]
     pub const fn new(request: LeaseRequest, floating: Vec<IpAddr>) -> Self {
-        Self { request, floating }
+        Self { request, floating, ipv6: None }
     }
 }
 

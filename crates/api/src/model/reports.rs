@@ -35,6 +35,9 @@ pub struct StatusReport {
     /// The state of `mesh-aws`; absent if it is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vpc_routes: Option<VpcRoutes>,
+    /// The state of `mesh-docker`; absent if the host has no `meshwork` networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker: Option<crate::docker::DockerStatus>,
     /// The public IDs of the secrets that the node accepts, the primary first; absent if the daemon does not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_ids: Vec<String>,
@@ -66,6 +69,7 @@ impl From<Status> for StatusReport {
             tcp_fallback: None,
             bgp: None,
             vpc_routes: None,
+            docker: None,
             key_ids: Vec::new(),
             policy_controller: None,
             service_proxy: None,

@@ -110,7 +110,7 @@ async fn attach(services: &Services, name: String) -> Result<(Lease, Link), Step
         address_only: false,
         masquerade: true,
     };
-    let lease = pods::create_lease(services, request).await?;
+    let lease = pods::create_lease(services, request, None).await?;
     let link = spawn_blocking(move || Link::create(&lease)).await.map_err(|_| StepError::Gone)??;
     let name = LeaseName { sandbox: name, interface: Some(INTERFACE.to_owned()) };
     Ok((pods::confirm(State(services.clone()), Body(name)).await?.0, link))

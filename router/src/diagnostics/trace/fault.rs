@@ -1,5 +1,6 @@
 //! Explains how a packet's path through one node ended. No I/O. The coordinator fills in the steps' node.
 
+use meshwork_api::docker::DockerContainer;
 use meshwork_api::trace::{PacketVerdicts, TraceCause as Cause, TraceStage as Stage, TraceStep as Step};
 use meshwork_sys::netlink::{Checkpoint, Hook};
 
@@ -34,6 +35,8 @@ pub(super) struct Circumstances {
     pub(super) ipsec: Option<Step>,
     pub(super) culprit: Option<Culprit>,
     pub(super) policy: Option<PacketVerdicts>,
+    /// The Docker containers at either end that have interfaces outside the mesh.
+    pub(super) unfiltered: Vec<DockerContainer>,
     /// What the node sent back.
     pub(super) response: Option<Kind>,
 }
@@ -75,7 +78,7 @@ fn by_rule(journey: &Journey, rule: &TracedRule, known: Circumstances) -> Step {
     }
     match (table, chain) {
         (services::TABLE_NAME, _) => kube_proxy::no_endpoints(address),
-        (POLICY_TABLE, _) => by_policy(chain, known.policy),
+        (POLICY_TABLE, _) => by_policy(chain, known.policy, &known.unfiltered),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::EGRESS) => by_isolation("source", text),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::INGRESS) => by_isolation("destination", text),
         (guard::TABLE_NAME, isolation::DISPATCH) => Step::ok(
@@ -155,12 +158,15 @@ fn outside_nftables(journey: &Journey, hook: Hook, known: Circumstances) -> Step
         .unwrap_or_else(|| by_other_firewall(hook.name(), known.culprit))
 }
 
-fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>) -> Step {
+fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>, unfiltered: &[DockerContainer]) -> Step {
     let (stage, direction, verdict) = match chain {
         "deny_egress" => (Stage::EgressPolicy, "egress", verdicts.map(|verdicts| verdicts.egress)),
         _ => (Stage::IngressPolicy, "ingress", verdicts.map(|verdicts| verdicts.ingress)),
     };
     let mut step = Step::ok(stage, "", format!("network policy denies this {direction}"));
+    for DockerContainer { name, unfiltered, .. } in unfiltered {
+        step.detail += &format!(", but does not filter {} of the container {name}", unfiltered.join(" and "));
+    }
     let remedy = match verdict {
         Some(verdict) if !verdict.allowed => {
             step.rule = Some(verdict.reason);

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use meshwork_api::docker::DockerStatus;
 use meshwork_api::trace::PacketVerdicts;
 use meshwork_sys::inject::Injector;
 use meshwork_sys::netlink::{Checkpoint, Family, Link, Netlink, PacketPattern, PacketTracer, Qdisc, qdiscs};
@@ -188,6 +189,10 @@ impl Session {
         let forwarding_off = sysctl::read(&sysctl).is_ok_and(|value| value == "0").then_some(sysctl);
         let is_ipvs_address = !journey.has_ended() && is_ipvs_address(links, destination.ip());
         let (lacks_route, ipsec) = (causes::lacks_route(journey), self.dropping_policy(journey));
+        let docker = DockerStatus::read(&self.surroundings.policy_controller).unwrap_or_default();
+        let is_end = |address: &IpAddr| [source.ip(), destination.ip()].contains(address);
+        let ends = docker.containers().filter(|container| container.addresses.iter().any(is_end));
+        let unfiltered = ends.filter(|container| !container.unfiltered.is_empty()).cloned().collect();
         let known = Circumstances {
             input,
             output,
@@ -198,6 +203,7 @@ impl Session {
             ipsec,
             culprit,
             policy,
+            unfiltered,
             response,
         };
         let is_native = self.surroundings.native.iter().any(|prefix| prefix.contains(&destination.ip()));

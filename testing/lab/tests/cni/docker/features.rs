@@ -45,6 +45,7 @@ fn compose_services_resolve_to_their_replicas_on_all_hosts() {
     for machine in &machines {
         machine.wait_for_name("store-db-1", "api", &api.each_ref().map(String::as_str));
         machine.wait_for_name("store-api-1", "postgres", &db.each_ref().map(String::as_str));
+        machine.wait_for_name("store-api-1", "store-db-1", &[&machine.address("store-db-1", "store_back")]);
     }
     // Each of a container's networks has its own route.
     let front = two.address("store-api-1", "store_default");
@@ -130,12 +131,17 @@ fn addresses_ports_multicast_and_connections_work_on_each_release() {
         ("--subnet 10.41.0.0/24", "--opt pool=db"),
         ("--ipam-driver meshwork --subnet 10.41.0.0/24", "--opt pool=db"),
         ("--opt isolate=false", "the options are"),
-        ("--ipam-driver meshwork --ipv6", "without --ipv6"),
+        ("--ipam-driver meshwork --ipv6 --subnet fd00:1::/64", "remove the IPv6 --subnet"),
+        ("--subnet 10.40.0.0/24", "belongs to the pool docker-shop"),
     ] {
         let refused = two.fails(&format!("docker network create -d meshwork {options} bad"));
         assert!(refused.contains(remedy), "{refused}");
     }
     two.sh("docker network create -d meshwork --ipam-driver meshwork --subnet 10.41.0.0/24 --opt pool=db good");
+    two.create_network("--subnet 10.43.0.0/30 tiny");
+    two.sh("for name in a1 a2 a3 a4; do serve --name $name --network tiny; done");
+    two.wait_for_status("no further container can start on tiny");
+    two.sh("docker rm --force a1 a2 a3 a4");
     for machine in &machines {
         machine.wait_for_leases(&[]);
         assert_eq!(machine.sh("ip -o link | grep -cE 'veth[ch][0-9a-f]{10}|mw[0-9a-f]{11}' || true"), "0");
@@ -179,7 +185,7 @@ fn check_bridge_isolation(machine: &Machine<'_>, other: &Machine<'_>) {
 
 #[test]
 #[ignore = "starts sixty containers"]
-fn a_network_without_an_ipam_driver_is_replaced_and_gets_its_search_domain() {
+fn a_network_without_an_ipam_driver_is_replaced_and_gets_its_resolver() {
     const ROUNDS: usize = 10;
     let lab = lab("dockerswap");
     for machine in boot_both(&lab) {
@@ -193,12 +199,14 @@ fn a_network_without_an_ipam_driver_is_replaced_and_gets_its_search_domain() {
         };
         let late = (0..ROUNDS).map(round).filter(|is_late| *is_late).count();
         figure(format_args!("{late} of {ROUNDS} containers started before their network was ready"));
-        let search = "run --rm --network net0 base grep -c net0.mesh.local /etc/resolv.conf || true";
-        let late = (0..ROUNDS).filter(|_| machine.sh(search) != "1").count();
-        figure(format_args!("{late} of {ROUNDS} containers started before their search domain was set"));
-        // Those counts depend on the load. A late container must still get the domain.
+        // Only the driver knows this name.
+        machine.sh("meshctl dns add static.net0 192.0.2.7");
+        let lookup = "run --rm --network net0 base getent ahostsv4 static || echo late";
+        let late = (0..ROUNDS).filter(|_| machine.sh(lookup) == "late").count();
+        figure(format_args!("{late} of {ROUNDS} containers started before their resolver"));
+        // Those counts depend on the load. A late container must still get the resolver.
         machine.sh("serve --name late --network net0");
-        machine.wait_for("docker exec late grep net0.mesh.local /etc/resolv.conf");
+        machine.wait_for_name("late", "static", &["192.0.2.7"]);
         took(&format!("{ROUNDS} networks and {} containers", 3 * ROUNDS), started.elapsed());
     }
 }

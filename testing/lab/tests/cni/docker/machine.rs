@@ -39,7 +39,10 @@ serve() { run --detach "$@" base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo
 "#;
 
 /// Debian 12 has Docker 20.10, and Debian 13 has 26.1.
-const RELEASES: [&str; 2] = ["bookworm", "trixie"];
+pub(super) const RELEASES: [&str; 2] = ["bookworm", "trixie"];
+
+/// Debian 14 has Docker 28.5 or later.
+pub(super) const NEWEST: &str = "forky";
 
 /// Two hosts whose DNS servers also listen where `--dns-host` would make them. Other names fail at once, at a closed port.
 pub(super) fn lab(name: &str) -> Lab {
@@ -50,7 +53,12 @@ pub(super) fn lab(name: &str) -> Lab {
 
 /// Boots both hosts, each with another Docker release.
 pub(super) fn boot_both(lab: &Lab) -> [Machine<'_>; 2] {
-    let machines = [1, 2].map(|number| Machine::boot(lab, number));
+    boot_releases(lab, RELEASES)
+}
+
+/// Boots the first hosts with the Docker of these Debian releases.
+pub(super) fn boot_releases<'a, const N: usize>(lab: &'a Lab, releases: [&str; N]) -> [Machine<'a>; N] {
+    let machines = std::array::from_fn(|index| Machine::boot_release(lab, index as u16 + 1, releases[index]));
     for machine in &machines {
         machine.sh("start mesh-docker; start_dockerd");
     }
@@ -70,8 +78,12 @@ pub(super) struct Machine<'a> {
 
 impl<'a> Machine<'a> {
     pub(super) fn boot(lab: &'a Lab, number: u16) -> Self {
+        Self::boot_release(lab, number, RELEASES[usize::from(number) - 1])
+    }
+
+    fn boot_release(lab: &'a Lab, number: u16, release: &str) -> Self {
         let host = lab.host(number);
-        let docker = tools::share("docker", RELEASES[usize::from(number) - 1]).display().to_string();
+        let docker = tools::share("docker", release).display().to_string();
         let compose = tools::share("docker", "trixie/usr/libexec/docker/cli-plugins").display().to_string();
         let ours = Binaries::find().unwrap().meshctl.parent().unwrap().display().to_string();
         let (directory, socket) = (host.directory().display().to_string(), host.socket().display().to_string());
@@ -110,6 +122,17 @@ impl<'a> Machine<'a> {
     #[track_caller]
     pub(super) fn wait_for(&self, script: &str) -> String {
         eventually(DEADLINE, script, || Ok(self.try_sh(script).map_or_else(Progress::Missing, Progress::Done))).unwrap()
+    }
+
+    #[track_caller]
+    pub(super) fn create_network(&self, arguments: &str) {
+        self.sh(&format!("docker network create -d meshwork --ipam-driver meshwork {arguments}"));
+    }
+
+    /// Returns the output of `meshctl status` once it has this text.
+    #[track_caller]
+    pub(super) fn wait_for_status(&self, text: &str) -> String {
+        self.wait_for(&format!("meshctl status >status || true; cat status; grep -qF -e '{text}' status"))
     }
 
     /// Waits until a container resolves `name` to exactly these addresses.
