@@ -114,6 +114,13 @@ impl Interlock {
             .map(|(hook, _)| format!("delete chain {table} attest_{hook}\ndelete chain {table} attest_{hook}_clear\n"))
             .concat()
     }
+
+    /// The scripts that delete what [`Self::retract_script`] leaves. Each needs a transaction of its own, because older kernels
+    /// count an object as used until the one that named it is destroyed.
+    #[must_use]
+    pub fn removal_scripts(table: &str) -> [String; 2] {
+        [format!("delete map {table} present\n"), format!("delete chain {table} attest_mark\n")]
+    }
 }
 
 /// An argument of an expression. The kernel numbers each expression's attributes from 1, in this order.

@@ -44,7 +44,7 @@ impl PolicyInterlock {
     }
 
     /// Must follow the installation of the guard rules. `apply` runs a script that changes `inet meshwork`.
-    pub(super) fn reconcile(&mut self, has_pods: bool, apply: impl FnOnce(&str) -> Result<()>) -> Result<()> {
+    pub(super) fn reconcile(&mut self, has_pods: bool, mut apply: impl FnMut(&str) -> Result<()>) -> Result<()> {
         if self.installed == Some((self.wanted, self.is_isolating)) {
             return Ok(());
         }
@@ -59,6 +59,10 @@ impl PolicyInterlock {
             }
         } else if self.table.take().is_some() {
             apply(&Interlock::retract_script(TABLE))?;
+            // No packet reaches these objects any more, so a failure must not fail the pass.
+            if let Err(error) = Interlock::removal_scripts(TABLE).iter().try_for_each(|script| apply(script)) {
+                tracing::debug!(%error, "failed to delete the unused rules of the interlock");
+            }
         }
         if !self.wanted {
             remove_placeholder()?;
