@@ -25,7 +25,7 @@ pub(super) const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 200);
 /// The time between two probes of one flow.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Allows several retransmissions on a slow and lossy link.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(700);
 /// A pod sends this many further datagrams per interval on its forbidden flows, to hit short gaps in enforcement.
 const FORBIDDEN_PER_INTERVAL: u32 = 20;

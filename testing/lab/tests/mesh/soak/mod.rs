@@ -91,3 +91,9 @@ fn nodes_that_restart_in_a_partition_report_it_and_keep_host_traffic_encrypted()
 fn host_traffic_stays_encrypted_when_a_link_returns_or_a_machine_is_replaced() {
     assert_passes(soak("soakhosts", Some(include_str!("host-addresses.json")), &[]));
 }
+
+#[test]
+#[ignore = "takes minutes: make test-soak"]
+fn the_last_isolated_pod_of_a_node_leaves_no_rules_behind() {
+    assert_passes(soak("soakpool", Some(include_str!("last-pool-pod.json")), &[]));
+}

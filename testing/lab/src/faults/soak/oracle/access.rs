@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{Check, Violation};
-use crate::faults::soak::history::{Arrival, Flow, History, Method, Role, Time};
+use crate::faults::soak::history::{Arrival, Endpoint, Flow, History, Method, Role, Time};
 use crate::faults::soak::plan::Plan;
+use crate::faults::soak::schedule::Action;
+use crate::faults::soak::workload::PROBE_TIMEOUT;
 
 /// This many seconds after a policy edit, a node must enforce it or have a status with one of the excuses.
 const EDIT_DELAY: Time = 10.0;
@@ -59,6 +61,16 @@ pub(super) fn forbidden_arrivals(history: &History) -> Vec<Violation> {
     summarize(Check::Isolation, forbidden)
 }
 
+/// Whether a probe went to a machine that is no member. Revocation must release a host's addresses, because a stolen node may have
+/// claimed any. Its pods' addresses stay protected.
+fn is_outside(history: &History, to: &Endpoint, sent: Time) -> bool {
+    let until_last_packet = to.life.start..sent + PROBE_TIMEOUT.as_secs_f64();
+    let mut revocations =
+        history.steps.iter().filter(|(step, _)| step.action == Action::Revoke && Some(step.host) == to.host);
+    to.role == Role::Outside
+        || to.role == Role::Host && revocations.any(|(_, time)| until_last_packet.contains(&time.start))
+}
+
 pub(super) fn plaintext(plan: &Plan, history: &History) -> Vec<Violation> {
     let leaked = history.captured.iter().filter_map(|marker| {
         let (flow, _) = history.flows.get(marker.flow)?;
@@ -66,7 +78,7 @@ pub(super) fn plaintext(plan: &Plan, history: &History) -> Vec<Violation> {
         let allows = |host: Option<u16>| host.is_some_and(|host| plan.host(host).allows_plaintext);
         // An address can have moved to another host by the time of a retransmission.
         let mut arrivals = history.arrivals.iter().filter(|arrival| arrival.marker == *marker);
-        let is_permitted = to.role == Role::Outside
+        let is_permitted = is_outside(history, to, marker.sent)
             || allows(from.host) && (allows(to.host) || arrivals.any(|it| allows(history.endpoints[it.receiver].host)));
         (!is_permitted).then(|| (format!("{} was readable on the underlay", history.describe(flow)), marker.sent))
     });
