@@ -21,7 +21,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ const PLAN_FILE: &str = "plan.json";
 const OUTCOME_FILE: &str = "outcome.json";
 /// The plan of a whole day has about 3 MiB.
 const MAX_FILE_BYTES: u64 = 64 << 20;
+/// A larger mesh counts as several jobs, because probes time out on an overloaded machine.
+const HOSTS_PER_JOB: usize = 3;
 /// One fault often breaks many flows. A summary shows this many violations of each check.
 const SHOWN_PER_CHECK: usize = 3;
 
@@ -55,7 +57,7 @@ pub struct Options {
     /// Seconds in which the steps of each schedule begin.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(..=86_400))]
     seconds: u32,
-    /// Schedules to run at once.
+    /// Schedules to run at once; each counts once for every three of its hosts.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=99))]
     jobs: u8,
     /// Runs to spend on shortening each schedule that fails.
@@ -112,11 +114,23 @@ fn run_seeds(options: &Options) -> Result<bool> {
     let plans = (0..options.schedules).map(|index| Plan::generate(options.seed.wrapping_add(index), options.seconds));
     plans.clone().try_for_each(|plan| require_release(options, &plan))?;
     let (queue, outcomes) = (Mutex::new(plans), Mutex::new(Vec::new()));
+    let (free_jobs, has_ended) = (Mutex::new(usize::from(options.jobs)), Condvar::new());
+    let jobs_for = |plan: &Plan| (plan.hosts.len() / HOSTS_PER_JOB).min(options.jobs.into());
+    let next = || {
+        // The queue stays locked, so that small meshes do not overtake a large one.
+        let mut queue = lock(&queue);
+        let plan = queue.next()?;
+        let free = has_ended.wait_while(lock(&free_jobs), |free| *free < jobs_for(&plan));
+        *free.unwrap_or_else(PoisonError::into_inner) -= jobs_for(&plan);
+        Some(plan)
+    };
     let work = |job: u8| -> Result<()> {
         let lab = LabName::new(&format!("{}{job}", options.name))?;
-        for plan in std::iter::from_fn(|| lock(&queue).next()) {
-            let outcome = run_seed(options, &lab, &plan)?;
-            lock(&outcomes).push((plan, outcome));
+        for plan in std::iter::from_fn(next) {
+            let outcome = run_seed(options, &lab, &plan);
+            *lock(&free_jobs) += jobs_for(&plan);
+            has_ended.notify_one();
+            lock(&outcomes).push((plan, outcome?));
         }
         Ok(())
     };
