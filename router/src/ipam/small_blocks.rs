@@ -11,7 +11,7 @@ use super::allocator::View;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 /// Older releases divide a range into at most 2 to this power blocks.
-const MAX_BLOCKS_LOG2: u8 = 14;
+pub(crate) const MAX_BLOCKS_LOG2: u8 = 14;
 
 /// Published by nodes that accept ring entries of any size, and floating addresses. Older releases relay it unread.
 pub(crate) struct SmallBlockSupport;

@@ -9,6 +9,7 @@ use meshwork_wire::record::{PeerRecord, Ranges};
 
 use super::Node;
 use crate::datapath::kernel::desired::{Desired, Features, Overlay};
+use crate::datapath::prefixes::subtract;
 use crate::ipam::owners::prefixes_of;
 use crate::paths::vxlan_peers::local_terms;
 use crate::store::Update;
@@ -85,6 +86,7 @@ impl Node {
             }
             self.paths.vxlan.configure(now, &self.mesh, &view, links, self.host.addresses(), self.host.mtu());
             self.apply_vxlan_outputs();
+            self.paths.review_claims(&self.mesh);
             self.configure_native(now, &view);
             self.dirty.overlay = true;
         }
@@ -259,7 +261,8 @@ impl Node {
             let mut prefixes = prefixes_of(config, &view, peer.id);
             if clear.as_ref().is_some_and(|clear| clear.peers.contains_key(&peer.id)) {
                 // The rest follows the range's route into the tunnel.
-                prefixes = self.paths.claimed.restrict(peer.id, prefixes);
+                let claimed = self.paths.claimed.restrict(peer.id, prefixes).into_iter();
+                prefixes = claimed.flat_map(|prefix| subtract(prefix, self.paths.claimed.doubtful(peer.id))).collect();
             }
             (peer.id, holders.apply(peer.id, prefixes))
         });

@@ -1,21 +1,25 @@
 //! The IPv4 blocks that each peer currently publishes as its own. Only those may take an unencrypted path to it.
 //!
 //! The ring keeps a block with its last known owner until it learns of the next one, which may require encryption. After a
-//! restart, that can be the peer to which this node gave the block long ago.
+//! restart, that can be the peer to which this node gave the block long ago. An unreachable peer may have given away any free
+//! block, so only those with pods keep their path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{Encryption, Ring};
+use meshwork_wire::record::{Encryption, Pods, Ring};
 
 use crate::datapath::prefixes::{intersection, subtract_all};
+use crate::ipam::small_blocks::MAX_BLOCKS_LOG2;
 use crate::membership::Mesh;
 
 #[derive(Default)]
 pub(crate) struct ClaimedBlocks {
     /// Aggregated. Empty on a node that requires encryption.
     blocks: BTreeMap<PeerId, Vec<IpNet>>,
+    /// The free parts of unreachable peers' blocks.
+    doubtful: BTreeMap<PeerId, Vec<IpNet>>,
     withdrawals: u64,
 }
 
@@ -35,6 +39,24 @@ impl ClaimedBlocks {
         }
         self.blocks.extend((!blocks.is_empty()).then_some((peer, blocks)));
         has_changed
+    }
+
+    /// Sets the peers that can give blocks to an encrypting node without this node hearing of it.
+    pub(crate) fn set_unreachable(&mut self, mesh: &Mesh, peers: Vec<PeerId>) {
+        let free_blocks = |peer| {
+            let record = mesh.record(peer)?;
+            // A transfer of the ordinary minimum size needs all of these addresses to be free.
+            let length = (record.ranges.v4.prefix_len() + MAX_BLOCKS_LOG2).min(32);
+            let pods = mesh.gossip().entries_of::<Pods>(peer).flat_map(|(_, pod)| pod.addresses);
+            let used = pods.chain(record.overlay.clone()).filter_map(|it| Some(IpNet::new(it, length).ok()?.trunc()));
+            Some((peer, subtract_all(self.blocks.get(&peer)?.clone(), &Vec::from_iter(used))))
+        };
+        self.doubtful = peers.into_iter().filter_map(free_blocks).collect();
+    }
+
+    /// The claimed blocks that may have moved.
+    pub(crate) fn doubtful(&self, peer: PeerId) -> &[IpNet] {
+        self.doubtful.get(&peer).map_or(&[], Vec::as_slice)
     }
 
     /// Counts the changes that may have moved a block to a node that requires encryption. These must not wait for a batch.

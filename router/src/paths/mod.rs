@@ -70,8 +70,18 @@ impl Paths {
 
     /// Returns whether a peer's new ring entries change any path.
     pub(crate) fn ring_changed(&mut self, mesh: &Mesh, peer: PeerId) -> bool {
-        let is_mixed = || self.vxlan.is_allowed(peer) && mesh.active().any(|other| !self.vxlan.is_allowed(other.id));
-        self.claimed.reload(mesh, peer, is_mixed)
+        self.claimed.reload(mesh, peer, || self.vxlan.is_allowed(peer) && self.vxlan.has_encrypting_peer(mesh))
+    }
+
+    /// Must follow [`VxlanPeers::configure`].
+    pub(crate) fn review_claims(&mut self, mesh: &Mesh) {
+        let peers = mesh.active().map(|member| member.id);
+        let mut unreachable =
+            Vec::from_iter(peers.filter(|peer| self.vxlan.is_allowed(*peer) && !mesh.is_alive(*peer)));
+        if !self.vxlan.has_encrypting_peer(mesh) {
+            unreachable.clear();
+        }
+        self.claimed.set_unreachable(mesh, unreachable);
     }
 
     pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {

@@ -218,6 +218,12 @@ impl VxlanPeers {
         self.paths.standing(peer).is_some() && !self.forced.is_sealed(peer)
     }
 
+    /// Whether traffic to any peer must be encrypted. A removed one counts, because its replacement may have joined unseen.
+    pub(super) fn has_encrypting_peer(&self, mesh: &Mesh) -> bool {
+        mesh.records().values().any(|record| record.encryption == Encryption::Required)
+            || mesh.active().any(|member| !self.is_allowed(member.id))
+    }
+
     /// Why a peer must use the tunnel, even if another unencrypted path works.
     pub(super) fn needs_tunnel(&self, peer: PeerId) -> Option<&'static str> {
         let forced = self.forced.is_sealed(peer).then_some("the operator forced encryption");

@@ -46,7 +46,9 @@ impl Inputs<'_> {
     pub(super) fn holes(&self, node: PeerId, ranges: &Ranges) -> Vec<IpNet> {
         let floating = self.holders.0.iter().filter(|(_, holder)| **holder != node).map(|(address, _)| *address);
         let reserved = ProbeAddresses::of(ranges.v4, ranges.v6).into_iter().flat_map(|it| [it.pod, it.mirror]);
-        floating.chain(reserved).map(IpNet::from).collect()
+        let all_floating = Vec::from_iter(self.holders.0.keys().copied().map(IpNet::from));
+        let doubtful = subtract_all(self.claimed.doubtful(node).iter().copied(), &all_floating);
+        floating.chain(reserved).map(IpNet::from).chain(doubtful).collect()
     }
 }
 

@@ -1,12 +1,13 @@
 //! Traffic uses unencrypted kernel VXLAN only where both nodes allow it, and only while that path works. Checked with
 //! `tcpdump` and `ping`; faults are injected with `nft` on the fabric.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::{EncryptionTestResult, Path, PathKind, Paths, PeerState, Peers, Status};
 use meshwork_lab::pcap::{Packet, contains};
 use meshwork_lab::switching;
-use meshwork_lab::{Host, Lab, Ping, Pod, Progress, eventually, figure, took, took_within};
+use meshwork_lab::{Host, Lab, Ping, Pod, Progress, eventually, figure, native, took, took_within};
 use serde_json::json;
 
 use crate::support::{finish_capture, wait_for_ping};
@@ -247,17 +248,12 @@ fn a_block_whose_new_owner_is_unknown_does_not_take_the_vxlan_path_of_its_former
     let (first, second) = (lab.host(1), lab.host(2));
     let (client, control) = (first.pod("client").unwrap(), second.pod("control").unwrap());
     let moved = [10, 39, 7, 9].into();
-    let interface = || meshwork_lab::native::interface(first, client.ipv4()?, moved);
     // The address passes through all nodes. The first one stores only that it went to the second.
     for (host, expected) in lab.hosts().iter().zip(["mw", "meshwork-vx", "meshwork0"]) {
         let (pod, cni) = (host.pod("holder").unwrap(), host.cni().with_args(json!({ "cni": { "ips": [moved] } })));
         cni.delete(pod.sandbox()).unwrap();
         assert!(cni.add(pod.sandbox()).unwrap().contains(&moved));
-        eventually(DEADLINE, expected, || {
-            interface()
-                .map(|name| if name.starts_with(expected) { Progress::Done(()) } else { Progress::Missing(name) })
-        })
-        .unwrap();
+        wait_for_interface(first, &client, moved, expected);
         cni.delete(pod.sandbox()).unwrap();
     }
     lab.hosts().iter().try_for_each(Host::kill).unwrap();
@@ -268,7 +264,32 @@ fn a_block_whose_new_owner_is_unknown_does_not_take_the_vxlan_path_of_its_former
     let later = first.pod("later").unwrap();
     wait_for_ping(&later, &control);
     assert!(is_plaintext(&lab, &later, &control));
-    assert_eq!(interface().unwrap(), "meshwork0");
+    assert_eq!(native::interface(first, client.ipv4().unwrap(), moved).unwrap(), "meshwork0");
+}
+
+#[test]
+fn only_the_blocks_with_pods_keep_the_vxlan_path_of_an_unreachable_peer() {
+    let lab = Lab::build("clearfree").unwrap().hosts(3).flags(1, OFF).flags(2, OFF).up().unwrap();
+    let [client, server] = [1, 2].map(|host| lab.host(host).pod("pod").unwrap());
+    let IpAddr::V4(used) = server.ipv4().unwrap() else { panic!("not an IPv4 address") };
+    let free = Ipv4Addr::from_bits(used.to_bits() ^ 64).into();
+    wait_for_interface(lab.host(1), &client, free, "meshwork-vx");
+    wait_for_kind(lab.host(2), "h1", PathKind::Vxlan);
+    wait_for_ping(&client, &server);
+
+    lab.host(2).kill().unwrap();
+    wait_for_interface(lab.host(1), &client, free, "meshwork0");
+    assert!(is_plaintext(&lab, &client, &server));
+    lab.host(2).start().unwrap();
+    wait_for_interface(lab.host(1), &client, free, "meshwork-vx");
+}
+
+fn wait_for_interface(host: &Host, from: &Pod, to: IpAddr, prefix: &str) {
+    eventually(DEADLINE, &format!("a route to {to} through {prefix}"), || {
+        let name = native::interface(host, from.ipv4()?, to)?;
+        Ok(if name.starts_with(prefix) { Progress::Done(()) } else { Progress::Missing(name) })
+    })
+    .unwrap();
 }
 
 fn wait_for_wire(host: &Host, seen: EncryptionTestResult) {
