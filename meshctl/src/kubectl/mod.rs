@@ -191,8 +191,13 @@ impl Invocation {
     fn is_read_only(&self) -> bool {
         let known =
             self.arguments.first().and_then(|command| READ_ONLY.iter().find(|(read_only, _)| read_only == command));
-        let subcommand = self.arguments.get(1).filter(|argument| !argument.starts_with('-')).map(String::as_str);
-        let is_endless = self.arguments.iter().any(|argument| argument == "--watch");
+        // Global options can precede the subcommand.
+        let (root, mut rest) = (Cli::command(), self.arguments.iter().skip(1).map(String::as_str));
+        let noun = known.and_then(|(name, _)| root.find_subcommand(name));
+        let is_endless = rest.clone().any(|word| ["--watch", "-w", "--follow", "-f"].contains(&word));
+        let subcommand = rest.next().filter(|word| !word.starts_with('-'));
+        let subcommand =
+            subcommand.or_else(|| rest.find(|word| noun.is_some_and(|it| it.find_subcommand(word).is_some())));
         known.is_some_and(|(_, read_only)| subcommand.is_none_or(|command| read_only.contains(&command))) && !is_endless
     }
 
@@ -334,6 +339,9 @@ mod tests {
         assert!(read("ipam -o json").is_ok() && read("dns lookup web").is_ok());
         assert!(read("report").is_ok() && read("report out.tar.gz").is_ok() && read("ui").is_ok());
         assert!(read("invite --address east.example").is_ok() && read("trace web db:80").is_ok());
+        assert!(
+            read("ipam -o json check").is_ok() && read("ipam -o json trust").is_err() && read("events -w").is_err()
+        );
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
