@@ -96,6 +96,17 @@ impl View<'_> {
         self.peers.get(peer).is_some_and(|member| member.deed.leaves) && !self.ring.is_owner(peer)
     }
 
+    /// Whether no promise is expected of a peer any more. A removal stops counting once its writer is no member, so a newer node
+    /// can find revoked peers in gossip that seem never to have been removed. They cannot answer, and have nothing to report.
+    pub(crate) fn has_departed(&self, peer: PeerId) -> bool {
+        let is_expelled = || {
+            self.ring.remote().distrust().is_revoked(peer)
+                && !self.ring.is_owner(peer)
+                && self.peers.voter_table().get(peer).admitted.is_none()
+        };
+        self.peers.is_gone(peer) || is_expelled()
+    }
+
     /// All other nodes that may share a range with `excluded` and are reachable or not removed. Gossip forgets dead
     /// peers when the whole mesh restarts, so the ring and the snapshot are consulted too.
     pub(crate) fn all_nodes_except(&self, excluded: PeerId) -> BTreeSet<PeerId> {
@@ -109,7 +120,7 @@ impl View<'_> {
         let known = self.peers.members().keys().chain(self.ring.owners()).chain(stored).copied();
         let range = self.peers.range_of(excluded).unwrap_or(self.config.range4);
         let in_range = known.filter(|peer| self.peers.range_of(*peer).is_none_or(|other| other == range));
-        let all = in_range.filter(|peer| !self.peers.is_gone(*peer)).chain([self.me]);
+        let all = in_range.filter(|peer| !self.has_departed(*peer)).chain([self.me]);
         all.filter(|peer| *peer != excluded).collect()
     }
 }

@@ -68,7 +68,7 @@ impl Voters {
         let VoterRecord { admitted: Some(_), missed, .. } = table.get(owner) else {
             let unsettled = peers.removed().iter().copied().filter(|peer| !peers.is_settled(view.snapshot, *peer));
             others.extend(unsettled.filter(is_in_range));
-            others.extend(prepare.missing().into_iter().filter(|node| !peers.is_gone(*node)));
+            others.extend(prepare.missing().into_iter().filter(|node| !view.has_departed(*node)));
             return Self::permanent(view, known_to(view, owner, prepare), others);
         };
         let is_later = |change: Option<u64>| missed.is_some() && change >= missed;

@@ -120,7 +120,7 @@ impl PreparePhase {
         let mut nodes = view.all_nodes_except(self.owner);
         // Records can name witnesses that this incarnation has never met.
         nodes.extend(
-            self.missing().into_iter().filter(|node| !view.peers.is_removed(*node) && !view.peers.is_gone(*node)),
+            self.missing().into_iter().filter(|node| !view.peers.is_removed(*node) && !view.has_departed(*node)),
         );
         !nodes.is_empty() && view.now >= view.peers.stable_at() && self.is_in_sync_with(view, &nodes)
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use meshwork_ipam::{Init, StatusState};
+use meshwork_ipam::{Distrust, Init, StatusState};
 
 use crate::availability::{leases_at_once, owned, power_cut, witnesses};
 use crate::mesh::random::seed;
@@ -212,4 +212,29 @@ fn only_a_majority_of_permanent_hosts_removes_ephemeral_workers() {
     wait_for_removals(&mut world);
     assert!(far.iter().all(|worker| world.nodes[*worker].may_be_removed) && !world.nodes[near].may_be_removed);
     assert!(world.ipam(0).status().reason.contains("automatic removal") && leases_at_once(&mut world, far[0]));
+}
+
+#[test]
+fn revoked_peers_whose_remover_was_revoked_too_do_not_hold_up_a_newcomers_removal() {
+    let mut world = mesh(5, Settings::AVAILABLE);
+    let remove = |world: &mut World, node, peer| {
+        world.run_for(35);
+        world.remove(node, peer, false, Duration::from_secs(30));
+        world.run_for(35);
+    };
+    for peer in [4, 3] {
+        world.destroy(peer);
+        remove(&mut world, 2, peer);
+    }
+    world.destroy(2);
+    let distrust = Distrust::new([2, 3, 4].map(|node| world.id(node)).into(), [], 3);
+    let newcomer = world.join();
+    for node in [0, 1, newcomer] {
+        world.nodes[node].ipam.as_mut().unwrap().set_distrust(distrust.clone());
+    }
+    world.update_all_members();
+    settle(&mut world, newcomer);
+    assert!(owned(&world, &[0, 1, newcomer]) < RANGE_SIZE);
+    remove(&mut world, newcomer, 2);
+    assert_eq!((owned(&world, &[0, 1, newcomer]), world.fault()), (RANGE_SIZE, None));
 }
