@@ -32,7 +32,7 @@ pub(super) struct Pacing {
     pub(super) throttle: Throttle,
     pub(super) allocator: Batch,
     pub(super) datapath: Batch,
-    /// The datapath waits for neither its batch nor the throttle.
+    /// The datapath waits for neither its batch nor the throttle, unless the node is overloaded.
     pub(super) is_urgent: bool,
 }
 

@@ -160,6 +160,7 @@ impl Node {
             }
             Pods::ID => {
                 self.pods_changed(origin);
+                self.dirty.paths |= !self.paths.claimed.doubtful(origin).is_empty();
                 self.addresses.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), origin);
             }
             Groups::ID => self.subscriptions.peer_changed(&self.mesh, origin),

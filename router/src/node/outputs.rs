@@ -18,7 +18,7 @@ use crate::{datapath, dns, ipam};
 impl Node {
     /// Updates this node's record, the allocator, the tunnel and the kernel, in that order, as far as they are due.
     pub(super) fn reconcile(&mut self, now: Instant) {
-        if std::mem::take(&mut self.pacing.is_urgent) {
+        if std::mem::take(&mut self.pacing.is_urgent) && self.mesh.gossip().backoff().is_zero() {
             self.pacing.datapath.schedule(now);
         } else if now < self.pacing.throttle.ready_at() {
             return;
@@ -97,7 +97,7 @@ impl Node {
             features.unreachable = self.paths.monitor.unreachable();
             features.block_withdrawals = self.paths.claimed.withdrawals();
             features.tcp_listener = self.fallback.listening();
-            self.io.kernel.submit(Desired { overlay: self.overlay(), features });
+            self.io.kernel.submit(self.desired(features));
             self.subscriptions.links_changed();
         }
     }
@@ -106,7 +106,19 @@ impl Node {
     pub(super) fn desired_now(&mut self, now: Instant) -> Desired {
         let mut features = self.io.kernel.features();
         self.update_pools(now, &mut features);
-        Desired { overlay: self.overlay(), features }
+        self.desired(features)
+    }
+
+    fn desired(&self, mut features: Features) -> Desired {
+        let (overlay, view, holders) = (self.overlay(), self.io.allocator.view(), self.floating.holders());
+        let narrowed = overlay.clear.iter().flat_map(|clear| clear.peers.keys()).filter_map(|&peer| {
+            let claimed = self.paths.claimed.restrict(peer, prefixes_of(self.mesh.config(), &view, peer));
+            let certain = claimed.into_iter().flat_map(|prefix| subtract(prefix, self.paths.claimed.doubtful(peer)));
+            let routed = holders.apply(peer, certain.collect());
+            (routed != *overlay.peers.get(&peer)?).then_some((peer, routed))
+        });
+        features.narrowed = Arc::new(narrowed.collect());
+        Desired { overlay, features }
     }
 
     /// Must precede every desired state that has a new pod.
@@ -256,16 +268,7 @@ impl Node {
         let dns = self.io.dns.as_ref().map(|dns| dns.addresses()).unwrap_or_default();
         // A saved holder that gossip does not know yet stays out, so that its inherited routes are kept.
         let holders = self.floating.holders();
-        let clear = self.paths.vxlan.desired(mesh, &view, self.host.addresses());
-        let peers = mesh.active().map(|peer| {
-            let mut prefixes = prefixes_of(config, &view, peer.id);
-            if clear.as_ref().is_some_and(|clear| clear.peers.contains_key(&peer.id)) {
-                // The rest follows the range's route into the tunnel.
-                let claimed = self.paths.claimed.restrict(peer.id, prefixes).into_iter();
-                prefixes = claimed.flat_map(|prefix| subtract(prefix, self.paths.claimed.doubtful(peer.id))).collect();
-            }
-            (peer.id, holders.apply(peer.id, prefixes))
-        });
+        let peers = mesh.active().map(|peer| (peer.id, holders.apply(peer.id, prefixes_of(config, &view, peer.id))));
         Arc::new(Overlay {
             range4: config.range4,
             range6: config.range6,
@@ -280,7 +283,7 @@ impl Node {
             exposed: self.host.is_exposed(),
             mtu: self.host.mtu(),
             narrow: self.paths.monitor.reduced_mtus(mesh, &self.paths.vxlan, self.host.mtu()),
-            clear,
+            clear: self.paths.vxlan.desired(mesh, &view, self.host.addresses()),
             services: self.registry.frontends(),
             dns_only: dns::dedicated_addresses(config, &dns),
             dns_by_tun: config.dns_host,

@@ -11,6 +11,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::{Encryption, Pods, Ring};
 
 use crate::datapath::prefixes::{intersection, subtract_all};
+use crate::ipam::publisher::POD_QUOTA;
 use crate::ipam::small_blocks::MAX_BLOCKS_LOG2;
 use crate::membership::Mesh;
 
@@ -47,7 +48,12 @@ impl ClaimedBlocks {
             let record = mesh.record(peer)?;
             // A transfer of the ordinary minimum size needs all of these addresses to be free.
             let length = (record.ranges.v4.prefix_len() + MAX_BLOCKS_LOG2).min(32);
-            let pods = mesh.gossip().entries_of::<Pods>(peer).flat_map(|(_, pod)| pod.addresses);
+            let pods = Vec::from_iter(mesh.gossip().entries_of::<Pods>(peer));
+            // A node that is near its quota may run pods that it has not published.
+            if meshwork_wire::frame::encode(&pods).len() > POD_QUOTA / 2 {
+                return None;
+            }
+            let pods = pods.into_iter().flat_map(|(_, pod)| pod.addresses);
             let used = pods.chain(record.overlay.clone()).filter_map(|it| Some(IpNet::new(it, length).ok()?.trunc()));
             Some((peer, subtract_all(self.blocks.get(&peer)?.clone(), &Vec::from_iter(used))))
         };

@@ -49,6 +49,8 @@ pub(crate) struct Features {
     pub(crate) tcp_listener: Option<SocketAddr>,
     /// The peers whose traffic is counted because gossip cannot reach them.
     pub(crate) unreachable: Arc<BTreeSet<PeerId>>,
+    /// The prefixes of the VXLAN peers to which not all of theirs may be routed. The rest follows the range's route into the tunnel.
+    pub(crate) narrowed: Arc<BTreeMap<PeerId, BTreeSet<IpNet>>>,
     /// Rises whenever a block must leave an unencrypted path.
     pub(crate) block_withdrawals: u64,
 }

@@ -57,15 +57,13 @@ pub(super) fn add_rules(rules: &mut Ruleset, overlay: &Overlay, features: &Featu
     }
 }
 
-/// After a restart, a peer's prefixes may be unknown, and a VXLAN peer's may be incomplete. They are then among those that no
-/// reachable node has.
+/// After a restart, a peer's prefixes may be unknown. They are then among those that no reachable node has.
 fn match_pods(overlay: &Overlay, features: &Features, (ip, family): (Ip, u8), field: &str) -> Option<String> {
     let prefixes = |of_unreachable| {
         let peers = overlay.peers.iter().filter(move |(peer, _)| features.unreachable.contains(peer) == of_unreachable);
         peers.flat_map(|(_, prefixes)| prefixes)
     };
-    let uses_vxlan = |peer| overlay.clear.as_ref().is_some_and(|clear| clear.peers.contains_key(peer));
-    if features.unreachable.iter().all(|peer| overlay.peers.contains_key(peer) && !uses_vxlan(peer)) {
+    if features.unreachable.iter().all(|peer| overlay.peers.contains_key(peer)) {
         return Some(format!("{ip} {field} {}", literal(IpNet::aggregate(&ip.select(prefixes(true))))?));
     }
     let reachable = literal(IpNet::aggregate(&ip.select(prefixes(false).chain(&overlay.local))))?;

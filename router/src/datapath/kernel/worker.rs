@@ -238,10 +238,14 @@ impl Worker {
         self.policy_routing.adopt(&mut self.netlink)?;
         // The guard comes first, so that no route ever exists without it.
         let guarded = self.filters.reconcile(&overlay, &features)?;
-        let mut outcome = self.reconcile(&overlay);
+        let mut routed = Arc::clone(&overlay);
+        for (peer, prefixes) in features.narrowed.iter() {
+            Arc::make_mut(&mut routed).peers.insert(*peer, prefixes.clone());
+        }
+        let mut outcome = self.reconcile(&routed);
         for _ in 1..ATTEMPTS {
             match &outcome {
-                Err(error) if error.is_not_found() => outcome = self.reconcile(&overlay),
+                Err(error) if error.is_not_found() => outcome = self.reconcile(&routed),
                 _ => break,
             }
         }

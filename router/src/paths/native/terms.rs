@@ -46,9 +46,7 @@ impl Inputs<'_> {
     pub(super) fn holes(&self, node: PeerId, ranges: &Ranges) -> Vec<IpNet> {
         let floating = self.holders.0.iter().filter(|(_, holder)| **holder != node).map(|(address, _)| *address);
         let reserved = ProbeAddresses::of(ranges.v4, ranges.v6).into_iter().flat_map(|it| [it.pod, it.mirror]);
-        let all_floating = Vec::from_iter(self.holders.0.keys().copied().map(IpNet::from));
-        let doubtful = subtract_all(self.claimed.doubtful(node).iter().copied(), &all_floating);
-        floating.chain(reserved).map(IpNet::from).chain(doubtful).collect()
+        floating.chain(reserved).map(IpNet::from).collect()
     }
 }
 
@@ -77,11 +75,14 @@ impl Terms {
         // A shared link needs no routes in the underlay.
         links.sort_by_key(|link| link.gateway != link.remote);
         let is_owned = |address: &IpAddr| owned.iter().any(|prefix| prefix.contains(address));
+        // These are not routed natively, but still admitted, because the peer's probes come from all of its addresses.
+        let floating = Vec::from_iter(inputs.holders.0.keys().copied().map(IpNet::from));
+        let doubtful = subtract_all(inputs.claimed.doubtful(peer).iter().copied(), &floating);
         Self {
             node_addresses: record.overlay.iter().copied().filter(is_owned).take(2).collect(),
             admission: Admission { links, prefixes: subtract_all(owned.iter().copied(), &holes) },
             blocks: offer.blocks,
-            holes,
+            holes: [holes, doubtful].concat(),
             mtu: offer.mtu.min(inputs.mtu),
         }
     }
