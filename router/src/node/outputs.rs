@@ -67,6 +67,7 @@ impl Node {
         if std::mem::take(&mut self.dirty.paths) {
             let (view, links) = (self.io.allocator.view(), self.peering.links());
             let mut local = Vec::from_iter(self.local_prefixes(&view));
+            self.subnets.set_has_address(!self.addresses.own.addresses().is_empty());
             if let Some(traffic) = self.subnets.update(now, &mut self.mesh.writer(), |peer| self.io.tunnel.path(peer)) {
                 local.extend(&traffic.advertised);
                 self.paths.tunnel_peers.set_subnets(&traffic.routes, self.subnets.monitored());

@@ -110,6 +110,8 @@ pub(crate) struct Subnets {
     sites: SiteNames,
     /// The state of this node's own networks, as last published.
     reaches: Option<Reaches>,
+    /// A node without an overlay address, as at the end of a drain, has no routes to pods and so cannot forward.
+    has_address: bool,
     exclusions: Vec<Exclusion>,
     plan: Plan,
     selection: Selection,
@@ -137,6 +139,7 @@ impl Subnets {
             advertisements: BTreeMap::new(),
             sites: SiteNames::default(),
             reaches: None,
+            has_address: true,
             exclusions: Vec::new(),
             plan: Plan::default(),
             selection: Selection::resume(inherited.clone()),
@@ -160,6 +163,13 @@ impl Subnets {
     pub(crate) fn have_networks_changed(&self, config: &Config) -> bool {
         self.settings.is_enabled()
             && (self.exclusions != self.current_exclusions(config) || self.reaches != Some(self.networks.reaches()))
+    }
+
+    /// Takes effect at the next [`Self::update`].
+    pub(crate) fn set_has_address(&mut self, has_address: bool) {
+        if std::mem::replace(&mut self.has_address, has_address) != has_address {
+            self.reaches = None;
+        }
     }
 
     /// Rereads a peer's advertisement. Returns whether [`Self::update`] is due.
@@ -261,8 +271,10 @@ impl Subnets {
             prefixes: reaches.keys().copied().collect(),
             impaired: impaired.collect(),
         };
-        let own =
-            Advertisement { prefixes: reachable(reaches).collect(), keeps_source: self.settings.route_keep_source };
+        let own = Advertisement {
+            prefixes: reachable(reaches).filter(|_| self.has_address).collect(),
+            keeps_source: self.settings.route_keep_source,
+        };
         if let Err(error) = mesh.put::<RouteSites>(now, &(), &site).and(mesh.put::<Advertisements>(now, &(), &own)) {
             tracing::error!(%error, "failed to publish this node's subnet routes");
         }

@@ -151,3 +151,18 @@ fn networks_behind_a_router_or_the_default_route_are_forwarded() {
     wait_for_echo(pod.namespace(), (fabric, &routed), &h2.underlay());
     wait_until_healthy(h2);
 }
+
+#[test]
+fn a_drained_gateway_leaves_its_routes_to_the_other_until_the_drain_is_cancelled() {
+    let builder = Lab::build("subnetdrain").unwrap().hosts(3).flags(1, &["--accept-route", LAN]);
+    let (lab, server) = start(builder.flags(2, &GATEWAY).flags(3, &GATEWAY), &[2, 3]);
+    let (h1, lan) = (lab.host(1), (&server, &on_lan(SERVER)[..]));
+    let (pod, first) = (h1.pod("a").unwrap(), wait_for_active(h1, 1));
+    wait_for_echo(pod.namespace(), lan, &on_lan(first));
+    lab.host(first).meshctl(&["node", "drain"]).unwrap();
+    wait_for_echo(pod.namespace(), lan, &on_lan(5 - first));
+    lab.host(5 - first).meshctl(&["node", "drain"]).unwrap();
+    wait_for_reason(h1, "is down");
+    lab.host(first).meshctl(&["node", "drain", "--cancel"]).unwrap();
+    wait_for_echo(pod.namespace(), lan, &on_lan(first));
+}
