@@ -15,8 +15,6 @@ use crate::{Host, Link};
 
 /// An operator repeats a failing command for this long after the other faults have ended.
 const COMMAND_TIMEOUT: Time = 90.0;
-/// The limit while faults continue, so that a stuck command does not hold up a long schedule to its end.
-const MAX_COMMAND_TIME: Time = 600.0;
 /// The most idle pods that are attached to use up a full disk.
 const MAX_FILLERS: usize = 40;
 
@@ -234,7 +232,6 @@ impl Run<'_> {
 
     /// Repeats a command of `step` until it succeeds.
     fn insist<T>(&self, step: &Step, mut command: impl FnMut() -> Result<T>) -> Result<T> {
-        let deadline = self.recorder.now() + MAX_COMMAND_TIME;
         loop {
             let error = match command() {
                 Ok(value) => return Ok(value),
@@ -242,7 +239,7 @@ impl Run<'_> {
             };
             let changes = |(step, time): &(Step, std::ops::Range<Time>)| time.start + Time::from(step.lasts);
             let quiet_since = self.recorder.history().steps.iter().map(changes).fold(0.0, Time::max);
-            if self.recorder.now() > deadline.min(quiet_since + COMMAND_TIMEOUT) {
+            if self.recorder.now() > quiet_since + COMMAND_TIMEOUT {
                 return Err(Error::Unproven(format!("h{} {:?} never succeeded: {error}", step.host, step.action)));
             }
             self.sleep(1.0)?;
