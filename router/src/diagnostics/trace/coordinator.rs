@@ -12,11 +12,13 @@ use meshwork_api::trace::{
     TraceVerdict,
 };
 use meshwork_dns::Dns;
+use meshwork_sys::netlink::Family;
+use meshwork_sys::packet::HeaderCapture;
 use meshwork_wire::PeerId;
 use meshwork_wire::service::protocol_number;
 
 use super::directory::{Ambiguous, Destination, Directory, DnsName, Endpoint};
-use super::flow::Flow;
+use super::flow::{Flow, refusals_of};
 use super::lookup::is_cluster_service;
 use super::protocol::{
     Author, Close, DescribeAnnouncement, DescribePath, DescribeRoute, End, Observation, Observe, OpenOutside,
@@ -343,8 +345,11 @@ impl Trace<'_> {
             }
             Some(seen)
         };
+        // If the tunnel's packets get all of the host's errors, those show just as well that the port is closed.
+        let refusals = HeaderCapture::open(Family::of(endpoint.ip()), &[refusals_of(endpoint)]);
         let (udp, echo) = tokio::join!(probe(Protocol::Udp), probe(Protocol::Icmp));
-        Some(diagnose_path(evidence, endpoint, &udp?, &echo?))
+        let is_refused = refusals.and_then(|capture| capture.receive()).is_ok();
+        Some(diagnose_path(evidence, endpoint, &udp?, &echo?, is_refused))
     }
 
     async fn probe(

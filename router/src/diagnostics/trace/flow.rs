@@ -134,6 +134,16 @@ impl Flow {
     }
 }
 
+/// Selects the "port unreachable" errors with which a host answers any packet to this port, whatever its source port.
+pub(super) fn refusals_of(server: SocketAddr) -> PacketPattern {
+    let (protocol, source, type_and_code, ip_header) = match server.ip() {
+        IpAddr::V4(address) => (ICMP4, (12, address.octets().to_vec()), vec![3, 3], 20),
+        IpAddr::V6(address) => (ICMP6, (8, address.octets().to_vec()), vec![1, 4], 40),
+    };
+    let quoted_port = (SHORT_HEADER + ip_header + 2, server.port().to_be_bytes().to_vec());
+    PacketPattern { protocol, network: vec![source], transport: vec![(0, type_and_code), quoted_port] }
+}
+
 /// What a packet of the flow means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

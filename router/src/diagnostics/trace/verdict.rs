@@ -478,8 +478,15 @@ pub(super) fn unobservable(stage: Stage, node: &str, error: &RpcError) -> Step {
     Step::ok(stage, node, format!("not observed: {error}")).unknown(cause_of(error))
 }
 
-/// Refines a failed path step with two probes from the source node to the peer's underlay address.
-pub(super) fn diagnose_path(evidence: &Evidence, endpoint: SocketAddr, udp: &Observation, echo: &Observation) -> Step {
+/// Refines a failed path step with two probes from the source node to the peer's underlay address. `is_refused` tells
+/// whether other packets to its port were refused meanwhile.
+pub(super) fn diagnose_path(
+    evidence: &Evidence,
+    endpoint: SocketAddr,
+    udp: &Observation,
+    echo: &Observation,
+    is_refused: bool,
+) -> Step {
     let (source, peer, host) = (evidence.source_node(), evidence.target_node(), endpoint.ip());
     let by_tc = kept_request(udp, source).err().filter(|step| step.cause == Some(Cause::TrafficControl));
     if let Some(mut step) = udp.request.as_ref().and_then(|request| passed(request, source, false).err()).or(by_tc) {
@@ -492,7 +499,7 @@ pub(super) fn diagnose_path(evidence: &Evidence, endpoint: SocketAddr, udp: &Obs
     }
     let kind = |observation: &Observation| observation.reply.as_ref().map(|reply| reply.first.kind);
     let (step, port) = (|detail| Step::ok(Stage::Path, peer, detail), endpoint.port());
-    match (kind(udp), kind(echo)) {
+    match (kind(udp).or(is_refused.then_some(Kind::PortUnreachable)), kind(echo)) {
         (Some(Kind::PortUnreachable), _) => step(format!("the host {host} is up but refuses UDP port {port}: meshd is not running"))
             .failed(Cause::PeerDown, format!("start meshd on {peer}; if it is running, a firewall rejects the port")),
         (Some(Kind::Prohibited), _) | (_, Some(Kind::EchoReply)) => {

@@ -181,7 +181,7 @@ fn underlay_probes_tell_a_dead_peer_from_a_blocked_port() {
         (answered(None), None, "h2", Cause::PeerDown),
         (seen(firewall(), None), Some(Kind::EchoReply), "h1", Cause::Firewall),
     ] {
-        let step = diagnose_path(&healthy(), ([192, 0, 2, 2], 6783).into(), &udp, &answered(echo));
+        let step = diagnose_path(&healthy(), ([192, 0, 2, 2], 6783).into(), &udp, &answered(echo), false);
         assert_eq!(summary(&step), (Stage::Path, node, Some(cause)));
     }
 }
