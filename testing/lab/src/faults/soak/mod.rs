@@ -182,7 +182,8 @@ fn run_seed(options: &Options, lab: &LabName, plan: &Plan) -> Result<Outcome> {
         }
         Ok::<_, Error>(fails)
     })?;
-    let replay = format!("make soak SOAK=\"--plan {}\"", shortest.join(PLAN_FILE).display());
+    let (Options { name, recovery, .. }, file) = (options, shortest.join(PLAN_FILE));
+    let replay = format!("make soak SOAK=\"--plan {} --name {name} --recovery {recovery}\"", file.display());
     say!("the shortest failing plan of {}\n  replay it with: {replay}", Plan { steps, ..plan.clone() });
     Ok(outcome)
 }

@@ -196,7 +196,10 @@ impl<'a> Runtime<'a> {
             let history = self.recorder.history();
             let calls = terminating.clone().filter_map(|name| history.creations.get(&(self.number(), name.clone())));
             let errors = Vec::from_iter(calls.filter_map(|calls| calls.last()?.error.as_ref()));
-            return Some(format!("pods {running:?} run and {terminating:?} are not deleted: {errors:?}"));
+            let wanted = wanted.pods.keys();
+            return Some(format!(
+                "pods {running:?} run, {wanted:?} should, and {terminating:?} await deletion: {errors:?}"
+            ));
         }
         let (_, main) = actual.pods.get(&self.main_pod())?;
         let is_pending = self.lacks_export(main) || main.offers(Method::Floating) != wanted.holds_floating;
