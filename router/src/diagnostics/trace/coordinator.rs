@@ -541,9 +541,17 @@ struct OpenSession {
 impl Drop for OpenSession {
     fn drop(&mut self) {
         const TIMEOUT: Duration = Duration::from_secs(2);
+        const ATTEMPTS: usize = 4;
         let (node, peer, session) = (self.node.clone(), self.peer, self.id);
-        // If this fails, the session expires by itself.
-        tokio::spawn(async move { node.call::<Close>(peer, Close { session }, TIMEOUT).await });
+        // A series of traces can exhaust the peer's rate limit. If all attempts fail, the session expires by itself.
+        tokio::spawn(async move {
+            for _ in 0..ATTEMPTS {
+                if node.call::<Close>(peer, Close { session }, TIMEOUT).await.is_ok() {
+                    break;
+                }
+                tokio::time::sleep(TIMEOUT).await;
+            }
+        });
     }
 }
 
