@@ -28,6 +28,14 @@ impl Voters {
         Self { voters, others }
     }
 
+    /// A revoked peer can never answer, so it would count against every majority until its removal is settled here.
+    fn without_revoked(mut self, view: &View<'_>) -> Self {
+        for nodes in [&mut self.voters, &mut self.others] {
+            nodes.retain(|node| !view.ring.remote().distrust().is_revoked(*node));
+        }
+        self
+    }
+
     /// The voters that this node has admitted, and itself. Until it has admitted any, the ring's owners stand in.
     pub(crate) fn admitted(view: &View<'_>) -> Self {
         let table = view.peers.voter_table();
@@ -35,7 +43,7 @@ impl Voters {
             true => table.voters().copied().filter(|peer| !view.has_other_range(*peer)).chain([view.me]).collect(),
             false => view.ring.owners().clone(),
         };
-        Self::permanent(view, voters, BTreeSet::new())
+        Self::permanent(view, voters, BTreeSet::new()).without_revoked(view)
     }
 
     /// The current voters and all other known nodes. A removed peer counts while the ring shows it as an owner.
@@ -60,7 +68,7 @@ impl Voters {
         if peers.is_ephemeral(owner) {
             return Self::new(view);
         }
-        let Self { mut voters, mut others } = Self::new(view);
+        let Self { mut voters, mut others } = Self::new(view).without_revoked(view);
         others.extend(voters.iter().chain([&owner]));
         // After a restart, only the remover's range may be known.
         let is_in_range =
@@ -106,7 +114,7 @@ pub(crate) fn is_minority_newcomer(view: &View<'_>, remover: PeerId) -> bool {
     if view.is_strict() || is_admitted || view.has_other_range(remover) {
         return false;
     }
-    let all = Voters::new(view);
+    let all = Voters::new(view).without_revoked(view);
     all.voters.contains(&view.me) && !all.at_least_half(|node| view.peers.is_reachable(node))
 }
 

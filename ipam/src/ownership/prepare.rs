@@ -214,6 +214,12 @@ impl PreparePhase {
             .collect()
     }
 
+    /// The nodes that vouch for nothing in their promises, as those do that have lost most of their voters.
+    pub(crate) fn abstaining(&self) -> impl Iterator<Item = PeerId> {
+        let abstains = |promise: &Promise| promise.ring.is_none() && !promise.is_fresh && !promise.is_proven;
+        self.promises.iter().filter(move |(_, promise)| abstains(promise)).map(|(node, _)| *node)
+    }
+
     /// Nodes in `others` may have to be queried again after they have promised.
     fn may_retry(&self) -> bool {
         !self.others.is_empty() || !self.missing().is_empty()

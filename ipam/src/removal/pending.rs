@@ -335,13 +335,7 @@ impl PendingRemoval {
     pub(super) fn expire(&mut self, view: &View<'_>, out: &mut Decision) -> bool {
         for (token, _) in self.requests.extract_if(.., |(_, deadline)| *deadline <= view.now) {
             let error = match &self.stage {
-                Stage::Prepare(_) if !view.is_strict() && view.peers.is_removed_here(self.peer) => {
-                    RemovalError::Unfinished(self.peer)
-                }
-                Stage::Prepare(prepare) => {
-                    let missing = list_peers(prepare.missing()).unwrap_or_else(|| "other peers".to_owned());
-                    RemovalError::Unwitnessed { peer: self.peer, missing }
-                }
+                Stage::Prepare(prepare) => unprepared(view, self.peer, prepare),
                 Stage::Write(_) => RemovalError::Unfinished(self.peer),
                 Stage::Backoff(_) | Stage::Restart => RemovalError::Contended(self.peer),
             };
@@ -373,6 +367,17 @@ impl PendingRemoval {
         };
         self.requests.iter().map(|(_, deadline)| *deadline).chain(step).chain(upcoming(view.peers.stable_at())).min()
     }
+}
+
+/// Why the promises for a peer's record do not suffice.
+fn unprepared(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> RemovalError {
+    let missing = match prepare.abstaining().find(|node| *node != view.me) {
+        // This node may never have heard of those peers.
+        Some(node) => format!("the peers that {} lists as dead (run `meshctl peer remove` there)", node.short()),
+        None if !view.is_strict() && view.peers.is_removed_here(peer) => return RemovalError::Unfinished(peer),
+        None => list_peers(prepare.missing()).unwrap_or_else(|| "other peers".to_owned()),
+    };
+    RemovalError::Unwitnessed { peer, missing }
 }
 
 /// Whether a ballot is the peer's own and not older than its removal.

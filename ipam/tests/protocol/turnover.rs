@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meshwork_ipam::{Distrust, Init, StatusState};
 
-use crate::availability::{leases_at_once, owned, power_cut, witnesses};
+use crate::availability::{leases_at_once, owned, power_cut, remove, witnesses};
 use crate::mesh::random::seed;
 use crate::mesh::{EPHEMERAL_TIMEOUT, Settings, World};
 
@@ -237,4 +237,47 @@ fn revoked_peers_whose_remover_was_revoked_too_do_not_hold_up_a_newcomers_remova
     assert!(owned(&world, &[0, 1, newcomer]) < RANGE_SIZE);
     remove(&mut world, newcomer, 2);
     assert_eq!((owned(&world, &[0, 1, newcomer]), world.fault()), (RANGE_SIZE, None));
+}
+
+/// Three of four hosts are lost one by one, and none is removed. Returns the first replacement, which has met nodes 0 and 1 only.
+fn lose_three_of_four(revokes: bool) -> (World, usize) {
+    let mut world = mesh(4, Settings::AVAILABLE);
+    world.run_for(15);
+    [3, 2].into_iter().for_each(|node| world.destroy(node));
+    power_cut(&mut world, &[2, 3]);
+    let newcomer = world.join();
+    let distrust = Distrust::new(revokes.then(|| world.id(2)).into_iter().collect(), [], 1);
+    for node in [0, 1, newcomer] {
+        world.nodes[node].ipam.as_mut().unwrap().set_distrust(distrust.clone());
+    }
+    world.update_all_members();
+    world.run_for(40);
+    settle(&mut world, newcomer);
+    world.run_for(400);
+    world.destroy(1);
+    join(&mut world);
+    world.run_for(40);
+    (world, newcomer)
+}
+
+#[test]
+fn a_revoked_voter_does_not_keep_the_others_from_admitting_a_replacement() {
+    let (mut world, newcomer) = lose_three_of_four(true);
+    let outcome = remove(&mut world, newcomer, 1);
+    assert!(matches!(outcome, Ok(1..)), "{outcome:?}");
+    assert_eq!(world.fault(), None);
+}
+
+#[test]
+fn a_newcomers_removal_names_the_node_whose_dead_voters_must_be_removed_first() {
+    let (mut world, newcomer) = lose_three_of_four(false);
+    let error = remove(&mut world, newcomer, 1).unwrap_err().to_string();
+    assert!(error.contains(&format!("the peers that {} lists as dead", world.id(0).short())), "{error}");
+    // Nothing distinguishes one voter of four from the smaller side of a partition.
+    for peer in [3, 2, 1] {
+        world.remove(0, peer, true, Duration::from_secs(10));
+        world.run_for(11);
+    }
+    world.run_for(40);
+    assert_eq!((owned(&world, &[0, newcomer, newcomer + 1]), world.fault()), (RANGE_SIZE, None));
 }
