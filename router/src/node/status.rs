@@ -119,6 +119,7 @@ impl Node {
         let sidecar = self.sidecar().warnings.into_iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(self.mesh.binding_warnings())
+            .chain(self.io.kernel.transit_warning(Instant::now()))
             .chain(self.rpc.warning(&self.mesh))
             .chain(self.subnets.warnings(&self.mesh))
             .chain(self.health.reports().flat_map(|report| report.warnings.clone()))

@@ -207,6 +207,11 @@ impl KernelDriver {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner).unanswered.is_present(now)
     }
 
+    /// Set while the host drops connections that it would route without NAT.
+    pub(crate) fn transit_warning(&self, now: Instant) -> Option<String> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner).transit.warning(now)
+    }
+
     /// Drains the queued events.
     pub(crate) fn take_events(&self) -> Vec<KernelEvent> {
         std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner))

@@ -11,7 +11,7 @@ use meshwork_sys::nft::{ForeignChange, OwnedTable};
 use super::desired::{Features, Overlay};
 use super::host_firewall::HostFirewall;
 use super::isolation::{self, Isolation};
-use super::perimeter::{COUNTERS, Perimeter};
+use super::perimeter::{COUNTERS, DroppedTransit, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::unreachable::{self, UnansweredTraffic};
 use super::{announced, guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
@@ -22,6 +22,7 @@ pub(super) struct Counters {
     /// Packets dropped by the [`Perimeter`], by reason.
     pub(super) drops: BTreeMap<&'static str, u64>,
     pub(super) unanswered: UnansweredTraffic,
+    pub(super) transit: DroppedTransit,
 }
 
 pub(super) struct Filters {
@@ -57,8 +58,12 @@ impl Filters {
     pub(super) fn record_counters(&self, counters: &BTreeMap<String, u64>) {
         let read =
             COUNTERS.into_iter().chain([isolation::COUNTER]).filter_map(|name| Some((name, *counters.get(name)?)));
-        let Counters { drops, unanswered } = &mut *self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let Counters { drops, unanswered, transit } =
+            &mut *self.counters.lock().unwrap_or_else(PoisonError::into_inner);
         unanswered.record(Instant::now(), counters);
+        if self.perimeter.restrict_transit {
+            transit.record(Instant::now(), counters);
+        }
         // The kernel has this counter only while the node has isolated pods.
         drops.entry(isolation::COUNTER).or_default();
         drops.extend(read);

@@ -1,6 +1,8 @@
 //! Rules of the table `inet meshwork` for traffic between the overlay and the host's other networks.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_sys::{boot, sysctl};
@@ -8,7 +10,7 @@ use meshwork_sys::{boot, sysctl};
 use super::desired::Overlay;
 use super::guard::OverlayDevices;
 use super::layout::{FromOutside, Guard, TO_OUTSIDE, Transit};
-use super::ruleset::Action::{Accept, Deny, Goto};
+use super::ruleset::Action::{Accept, Deny, Goto, Statement};
 use super::ruleset::{FAMILIES, Ruleset};
 use crate::config::{OutsideAccess, Resolved};
 use crate::support::runtime_files;
@@ -18,6 +20,12 @@ pub(super) const COUNTERS: [&str; 3] = [OUTSIDE_SOURCE, CONNTRACK_INVALID, UNREL
 pub(super) const OUTSIDE_SOURCE: &str = "outside_source";
 const CONNTRACK_INVALID: &str = "conntrack_invalid";
 const UNRELATED_TRANSIT: &str = "unrelated_transit";
+
+/// Counts the packets of [`UNRELATED_TRANSIT`] that open a connection. Stray packets also occur where everything has NAT.
+const TRANSIT_ATTEMPTS: &str = "transit_attempts";
+
+/// Long enough for an operator to look at the status after a failed connection.
+const TRANSIT_WARNING_TIME: Duration = Duration::from_secs(600);
 
 /// The forwarding sysctl of each family, with the family's name in nftables.
 const FORWARDING: [(&str, &str); 2] = [("net.ipv4.ip_forward", "ipv4"), ("net.ipv6.conf.all.forwarding", "ipv6")];
@@ -133,6 +141,33 @@ impl Perimeter {
         ] {
             rules.add(Transit::Perimeter, allowed, Accept);
         }
+        rules.counter(TRANSIT_ATTEMPTS);
+        rules.add(Transit::Perimeter, "ct state new", Statement(&format!("counter name {TRANSIT_ATTEMPTS}")));
         rules.add(Transit::Perimeter, "", Deny(UNRELATED_TRANSIT));
+    }
+}
+
+/// Follows [`TRANSIT_ATTEMPTS`]. It is no fault, or any neighbour could make the node unhealthy.
+#[derive(Default)]
+pub(super) struct DroppedTransit {
+    count: u64,
+    rose_at: Option<Instant>,
+}
+
+impl DroppedTransit {
+    pub(super) fn record(&mut self, now: Instant, counters: &BTreeMap<String, u64>) {
+        let count = counters.get(TRANSIT_ATTEMPTS).copied().unwrap_or_default();
+        if std::mem::replace(&mut self.count, count) < count {
+            self.rose_at = Some(now);
+        }
+    }
+
+    pub(super) fn warning(&self, now: Instant) -> Option<String> {
+        self.rose_at.filter(|at| now < *at + TRANSIT_WARNING_TIME).map(|_| {
+            format!(
+                "dropped connections that this host would route without NAT, such as those of a routed Docker bridge \
+                 ({UNRELATED_TRANSIT}); to allow them, start meshd with --host-forwarding allow"
+            )
+        })
     }
 }

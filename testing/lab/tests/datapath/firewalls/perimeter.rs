@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 
+use meshwork_api::model::StatusReport;
 use meshwork_lab::{Host, Lab, Namespace, Ping};
 use meshwork_sys::netns;
 
 use super::{PORT, TIMEOUT, assert_blocked, assert_reachable, listen, restart_with, sh};
-use crate::support::wait_for_local_route;
+use crate::support::{wait_for_local_route, wait_until};
 
 /// A machine outside the mesh that uses a member as its default gateway.
 struct Outsider {
@@ -95,11 +96,16 @@ fn enabling_forwarding_does_not_make_the_host_a_router() {
     assert_reachable(&container.namespace, &neighbour.addresses);
     assert_reachable(&sibling.namespace, &container.addresses);
     assert_eq!(dropped(host, "unrelated_transit"), 0);
+    let warns =
+        || host.get::<StatusReport>("/v1/status").unwrap().warnings.concat().contains("--host-forwarding allow");
+    assert!(!warns());
     assert_blocked(&neighbour.namespace, &container.addresses);
     assert!(dropped(host, "unrelated_transit") >= 2);
+    wait_until("the warning of dropped connections", warns);
 
     restart_with(&lab, host, &["--host-forwarding", "allow"]);
     assert_reachable(&neighbour.namespace, &container.addresses);
+    assert!(!warns());
     host.stop().unwrap();
     host.exec(host.daemon_line().into_iter().chain(["--purge".into()])).unwrap();
     host.start().unwrap();
