@@ -1,13 +1,22 @@
 //! The state of `mesh-docker`, which it reports to `meshd` in a file beside the control socket.
 
-use std::fs::{File, TryLockError};
-use std::io::{BufReader, Read as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, code};
+use crate::sidecar::ReportFile;
+
+/// How often a working driver renews its report's modification time.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// An empty file in the driver's state directory while the host has networks. Unlike the report, it outlasts a reboot.
+pub const IN_USE_MARKER: &str = "in-use";
+
+/// Allows for a restart of the driver.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 
 /// Room for several thousand containers.
 const MAX_REPORT_BYTES: u64 = 4 << 20;
@@ -73,29 +82,25 @@ impl DockerStatus {
         daemon_socket.with_file_name("mesh-docker.status")
     }
 
-    /// Reads the report. A running driver holds an exclusive lock on the file.
+    /// Reads the report. An outdated one is from a driver that has stopped or hangs.
     #[must_use]
     pub fn read(daemon_socket: &Path) -> Option<Self> {
-        let path = Self::path(daemon_socket);
-        let read = || {
-            let file = File::open(&path).ok()?;
-            let running = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-            let report = serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).unwrap_or_else(|error| {
-                let problem = format!("cannot read {}: {error}; restart mesh-docker", path.display());
-                Self { problems: vec![problem], ..Self::default() }
-            });
-            Some(Self { running, ..report })
-        };
-        // The driver unlocks a file when it replaces it.
-        read().and_then(|report| if report.running { Some(report) } else { read() })
+        let file = ReportFile::open(Self::path(daemon_socket))?;
+        let parsed = file.parse("mesh-docker", MAX_REPORT_BYTES);
+        let report = parsed.unwrap_or_else(|problem| Self { problems: vec![problem], ..Self::default() });
+        Some(Self { running: file.age <= MAX_REPORT_AGE, ..report })
     }
 
     /// Why the driver makes the node unhealthy.
     #[must_use]
     pub fn faults(&self) -> Vec<Fault> {
         if !self.running {
-            let cause = "mesh-docker is not running, so containers cannot start or resolve names on other hosts";
-            return vec![Fault::new(code::DOCKER_DRIVER_DOWN, cause)];
+            let cause =
+                "mesh-docker is not running or hangs, so containers cannot start or resolve names on other hosts";
+            return vec![
+                Fault::new(code::DOCKER_DRIVER_DOWN, cause)
+                    .with_remedy("run `systemctl restart mesh-docker`, and read its log"),
+            ];
         }
         let fault = |problem| Fault::from_error(code::DOCKER_NETWORK_FAILED, problem).within("mesh-docker");
         self.problems.iter().map(fault).collect()

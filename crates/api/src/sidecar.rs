@@ -1,9 +1,15 @@
-//! The restricted sockets of `meshd`, and the routes that each serves.
+//! The restricted sockets of `meshd`, the routes that each serves, and the reports that sidecars write.
 //!
 //! Each sidecar has a directory of its own, which is mounted in place of the daemon's runtime directory. The sidecar
 //! therefore needs no setting: its socket has the name of the full one, and it keeps its files beside it.
 
+use std::fs::{File, Metadata, OpenOptions};
+use std::io::{BufReader, Read as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
 
 /// An empty file beside the policy sidecar's socket. It selects the stricter defaults of new installations.
 pub const STRICT_DEFAULTS: &str = "strict-defaults";
@@ -57,4 +63,27 @@ impl Sidecar {
 #[must_use]
 pub fn directory(daemon_socket: &Path) -> PathBuf {
     daemon_socket.with_file_name("sidecars")
+}
+
+/// A JSON file in which a process reports to `meshd`. Its modification time is the process's heartbeat.
+pub(crate) struct ReportFile {
+    file: File,
+    pub(crate) path: PathBuf,
+    pub(crate) age: Duration,
+}
+
+impl ReportFile {
+    /// `None` unless it is a regular file: a link could make the daemon quote a secret, and a FIFO would block it.
+    pub(crate) fn open(path: PathBuf) -> Option<Self> {
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path).ok()?;
+        let modified = file.metadata().ok().filter(Metadata::is_file)?.modified().ok()?;
+        Some(Self { file, path, age: modified.elapsed().unwrap_or_default() })
+    }
+
+    /// The error is a problem for the status.
+    pub(crate) fn parse<T: DeserializeOwned>(&self, writer: &str, max_bytes: u64) -> Result<T, String> {
+        serde_json::from_reader(BufReader::new((&self.file).take(max_bytes))).map_err(|error| {
+            format!("cannot read {}: {error}; delete it, and a running {writer} writes it again", self.path.display())
+        })
+    }
 }

@@ -1,14 +1,11 @@
 //! The state of `mesh-aws`, which it reports to `meshd` in a file beside the control socket.
 
-use std::fs::OpenOptions;
-use std::io::{BufReader, Read};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sidecar::Sidecar;
+use crate::sidecar::{ReportFile, Sidecar};
 
 /// How often a running `mesh-aws` rewrites its report.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,26 +52,14 @@ impl VpcRoutes {
     /// Reads the newest report beside the full socket or the restricted one. An outdated or invalid report gains a problem.
     #[must_use]
     pub fn read(daemon_socket: &Path) -> Option<Self> {
-        let open = |socket: &Path| {
-            let path = Self::path(socket);
-            // A link could make the daemon quote a secret to the sidecar, and a FIFO would block it.
-            let file =
-                OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path).ok()?;
-            let modified = file.metadata().ok().filter(std::fs::Metadata::is_file)?.modified().ok()?;
-            Some((modified, file, path))
-        };
-        let reports = open(daemon_socket).into_iter().chain(open(&Sidecar::Aws.socket(daemon_socket)));
-        let (modified, file, path) = reports.max_by_key(|(modified, ..)| *modified)?;
-        let age = modified.elapsed().unwrap_or_default();
-        let mut report = serde_json::from_reader(BufReader::new(file.take(MAX_REPORT_BYTES))).unwrap_or_else(|error| {
-            let problem =
-                format!("cannot read {}: {error}; delete it, and a running mesh-aws writes it again", path.display());
-            Self { problems: vec![problem], ..Self::default() }
-        });
-        if age > MAX_REPORT_AGE {
+        let paths = [Self::path(&Sidecar::Aws.socket(daemon_socket)), Self::path(daemon_socket)];
+        let file = paths.into_iter().filter_map(ReportFile::open).min_by_key(|file| file.age)?;
+        let parsed = file.parse("mesh-aws", MAX_REPORT_BYTES);
+        let mut report = parsed.unwrap_or_else(|problem| Self { problems: vec![problem], ..Self::default() });
+        if file.age > MAX_REPORT_AGE {
             report.problems.push(format!(
                 "VPC routes are not updated because the process has stopped; start it, or delete {} if it is no longer used",
-                path.display()
+                file.path.display()
             ));
         }
         Some(report)

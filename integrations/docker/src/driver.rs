@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 
 use crate::addresses::Released;
 use crate::engine::Engine;
+use crate::heartbeat::Heartbeat;
 use crate::ipv6::Turn;
 use crate::ports::Ports;
 use crate::resolver::Resolvers;
@@ -25,6 +26,9 @@ pub(crate) struct Driver {
     pub(crate) resolvers: Arc<Resolvers>,
     pub(crate) ports: Ports,
     pub(crate) ipv6_turn: Turn,
+    pub(crate) heartbeat: Heartbeat,
+    /// Held while the name of a new network is searched for.
+    pub(crate) searching: Mutex<()>,
     /// Held while leasing, because an address is briefly free when its reservation becomes a container's lease.
     pub(crate) leasing: Mutex<()>,
     /// Held while a network is replaced.
@@ -40,8 +44,22 @@ impl Driver {
     pub(crate) fn new(mesh: Client, engine: Engine, store: Store, wake: SyncSender<()>) -> Self {
         let (store, runtime) = (Arc::new(store), Handle::current());
         let (resolvers, ports) = (Arc::new(Resolvers::new(runtime.clone(), Arc::clone(&store))), Ports::new(runtime));
-        let (ipv6_turn, leasing, replacing, released, failed_start) = Default::default();
-        Self { mesh, engine, store, resolvers, ports, ipv6_turn, leasing, replacing, released, failed_start, wake }
+        let (ipv6_turn, heartbeat, searching, leasing, replacing, released, failed_start) = Default::default();
+        Self {
+            mesh,
+            engine,
+            store,
+            resolvers,
+            ports,
+            ipv6_turn,
+            heartbeat,
+            searching,
+            leasing,
+            replacing,
+            released,
+            failed_start,
+            wake,
+        }
     }
 
     pub(crate) fn note_failed_start(&self) {

@@ -68,7 +68,7 @@ pub(crate) fn join(driver: &Driver, request: &EndpointRequest) -> Result<JoinRes
     match identify(driver, &endpoint, &network) {
         Ok(container) => {
             let lease = when_ready(|| admit(driver, &key, &joined, &container))?;
-            names::publish_early(driver, &endpoint, &container, &lease);
+            names::publish_early(driver, &endpoint, &container, &lease)?;
         }
         Err(error) => tracing::info!(%error, "a container's link stays down until Docker reports its labels"),
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use meshwork_api::client::{Client, ClientError};
@@ -30,6 +30,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Far longer than inspecting an unlocked container takes.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// Far longer than dockerd takes to reject a request, or to create another network.
+const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+
 const NOT_FOUND: u16 = 404;
 
 /// Where Docker's `docker.socket` unit listens.
@@ -46,6 +49,16 @@ pub(crate) struct Info {
     server_version: String,
     #[serde(deserialize_with = "nullable")]
     pub(crate) default_address_pools: Vec<AddressPool>,
+}
+
+impl Info {
+    /// Refuses the releases that crash when a container of a remote driver stops.
+    pub(crate) fn check_version(&self) -> Result<()> {
+        if crashes_with_remote_drivers(&self.server_version) {
+            return Err(Error::DockerVersion(self.server_version.clone()));
+        }
+        Ok(())
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -167,14 +180,17 @@ impl Engine {
         Ok(self.get("/info")?.unwrap_or_default())
     }
 
-    /// Refuses the releases that crash when a container of a remote driver stops. It gives no verdict while dockerd starts.
-    pub(crate) fn check_version(&self) -> Result<()> {
-        match self.info().unwrap_or_default().server_version {
-            version if crashes_with_remote_drivers(&version) => Err(Error::Invalid(format!(
-                "cannot create the network: Docker {version} crashes when its containers stop; upgrade to 29.0.3 or later"
-            ))),
-            _ => Ok(()),
-        }
+    /// Whether dockerd holds the lock of this network name. It takes that before it validates a request, and this request is
+    /// always invalid, because a configuration cannot be based on another.
+    pub(crate) fn is_creating(&self, name: &str) -> bool {
+        let waits = |name: &str| {
+            let invalid = json!({ "Name": name, "ConfigOnly": true, "ConfigFrom": { "Network": name } }).to_string();
+            let asked = Instant::now();
+            let _ = self.call("POST", "/networks/create", invalid.as_bytes(), NAME_LOCK_TIMEOUT);
+            asked.elapsed() > NAME_LOCK_TIMEOUT / 2
+        };
+        // An overloaded dockerd is slow for every name, or only once.
+        waits(name) && !waits("meshwork-probe") && waits(name)
     }
 
     pub(crate) fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {

@@ -38,6 +38,21 @@ pub enum Error {
     /// Docker named something that the stored state lacks.
     #[error("mesh-docker has no record of this {0}; remove it and create it again")]
     Unknown(&'static str),
+    /// The Docker release has a known defect.
+    #[error(
+        "cannot use Docker {0}: it crashes when a container on a plugin's network stops; upgrade to 29.0.3 or later"
+    )]
+    DockerVersion(String),
+    /// `meshd` rejected a container's DNS name.
+    #[error("cannot publish the name {name} to other hosts: {cause}; {remedy}")]
+    NameRejected {
+        /// The container's name, host name or alias.
+        name: String,
+        /// The message of `meshd`.
+        cause: String,
+        /// What to do about it.
+        remedy: String,
+    },
     /// A link cannot be configured.
     #[error("cannot configure the container's link: {0}")]
     Kernel(#[from] meshwork_sys::Error),

@@ -7,10 +7,12 @@
 //! stored before its lease exists, so a lease without a stored endpoint can be released.
 
 mod addresses;
+mod creating;
 mod driver;
 mod endpoints;
 mod engine;
 mod error;
+mod heartbeat;
 mod ipv6;
 mod link;
 mod names;

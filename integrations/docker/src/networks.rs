@@ -15,7 +15,7 @@ use crate::driver::Driver;
 use crate::error::{Error, Result};
 use crate::protocol::{AddressRequest, DRIVER, GATEWAY, NetworkOptions, NetworkRequest, PoolRequest};
 use crate::state::Network;
-use crate::{ipv6, pools, replace};
+use crate::{creating, ipv6, pools, replace};
 
 const FIRST_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 2, 1);
 
@@ -96,8 +96,9 @@ pub(crate) fn create(driver: &Arc<Driver>, request: &NetworkRequest) -> Result<(
         return Err(Error::Invalid(AUX_UNSUPPORTED.to_owned()));
     }
     // A replacement has been checked as the original, and the next container is waiting for it.
-    if driver.store.read(|state| state.replacements.is_empty()) {
-        driver.engine.check_version()?;
+    let is_original = driver.store.read(|state| state.replacements.is_empty());
+    if is_original && let Ok(info) = driver.engine.info() {
+        info.check_version()?;
     }
     if ipam.address_space != DRIVER {
         return replace::schedule(driver, &request.id, ipam, configured);
@@ -105,6 +106,9 @@ pub(crate) fn create(driver: &Arc<Driver>, request: &NetworkRequest) -> Result<(
     let gateway = ipam.gateway.parse::<Ipv4Net>().map_err(|_| Error::Unknown("network"))?.addr();
     let network = Network { id: request.id.clone(), subnet: driver.store.network(gateway)?.subnet, ..configured };
     pools::check_new(driver, &network)?;
+    if is_original {
+        creating::check(driver, &network)?;
+    }
     driver.store.update(|state| state.networks.insert(gateway, network))?;
     driver.wake();
     Ok(())

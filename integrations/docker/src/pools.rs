@@ -6,7 +6,7 @@ use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest, PoolState};
 
 use crate::driver::Driver;
 use crate::error::{Error, Result};
-use crate::state::Network;
+use crate::state::{DEFAULT_POOL_PREFIX, Network};
 
 /// Checks that a pool can have this subnet.
 pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
@@ -39,7 +39,7 @@ pub(crate) fn check_new(driver: &Driver, network: &Network) -> Result<()> {
     let Some(Pool { name, .. }) = overlapping(&driver.mesh, subnet)? else { return Ok(()) };
     let has_it = |other: &Network| other.pool.is_none() && other.pool_name() == name;
     let is_taken = driver.store.read(|state| state.networks.values().any(has_it));
-    if network.pool.is_none() && name.starts_with("docker-") && !is_taken {
+    if network.pool.is_none() && name.starts_with(DEFAULT_POOL_PREFIX) && !is_taken {
         return Ok(());
     }
     Err(Error::Invalid(format!(

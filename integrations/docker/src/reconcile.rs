@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use meshwork_api::model::{Lease, Status, StatusReport};
 
 use crate::driver::Driver;
-use crate::engine::NetworkDetails;
+use crate::engine::{Info, NetworkDetails};
 use crate::error::{Error, FailureLog, NOT_READY, Result};
 use crate::report::Reporter;
 use crate::state::{Endpoint, Network, State};
@@ -17,7 +17,7 @@ use crate::{addresses, endpoints, link, names, networks, pools, replace};
 /// Time between passes while there are networks.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time to the next pass after a failure. Containers that dockerd restored may be waiting for it.
+/// Time to the next pass after a new or temporary failure. Containers that dockerd restored may be waiting for it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long Docker must not list an object before it is forgotten. It exceeds the time that creating one can take.
@@ -27,15 +27,18 @@ const MISSING_TIMEOUT: Duration = Duration::from_secs(30);
 /// that remove a network together are both refused at first.
 const POOL_REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Time between checks of Docker's version, which an upgrade changes under existing networks.
+const VERSION_INTERVAL: Duration = Duration::from_secs(60);
+
 pub(crate) fn run(driver: &Driver, woken: &Receiver<()>) {
     let mut reconciler = Reconciler::new(driver);
     let mut log = FailureLog::default();
     loop {
         let failures = reconciler.pass();
         let is_idle = driver.store.read(|state| *state == State::default());
-        let interval = match (failures.is_empty() && !reconciler.awaits_network, is_idle) {
-            (true, true) => Duration::MAX,
-            (false, false) => RETRY_INTERVAL,
+        let interval = match is_idle {
+            true if failures.is_empty() => Duration::MAX,
+            false if reconciler.retries_soon || reconciler.reporter.has_new_problems() => RETRY_INTERVAL,
             _ => INTERVAL,
         };
         log.report(failures);
@@ -52,7 +55,8 @@ struct Reconciler<'a> {
     settled: BTreeSet<String>,
     /// When the removal of each pool was first refused.
     refused_removals: BTreeMap<String, Instant>,
-    awaits_network: bool,
+    retries_soon: bool,
+    docker: Option<(Instant, Info)>,
     failures: Vec<String>,
     /// The failures that make the node unhealthy.
     problems: Vec<String>,
@@ -61,15 +65,16 @@ struct Reconciler<'a> {
 
 impl<'a> Reconciler<'a> {
     fn new(driver: &'a Driver) -> Self {
-        let (missing_before, missing, settled, refused_removals, awaits_network, failures) = Default::default();
-        let (problems, reporter) = (Vec::new(), Reporter::new(driver.mesh.socket()));
+        let (missing_before, missing, settled, refused_removals, retries_soon, failures) = Default::default();
+        let (problems, reporter) = (Vec::new(), Reporter::new(driver));
         Self {
             driver,
             missing_before,
             missing,
             settled,
             refused_removals,
-            awaits_network,
+            retries_soon,
+            docker: None,
             failures,
             problems,
             reporter,
@@ -79,17 +84,20 @@ impl<'a> Reconciler<'a> {
     /// Returns the failures.
     fn pass(&mut self) -> Vec<String> {
         self.missing_before = std::mem::take(&mut self.missing);
-        self.awaits_network = false;
+        self.retries_soon = false;
         if self.driver.has_recent_failed_start() {
             self.settled.clear();
         }
-        let state = self.driver.store.read(State::clone);
+        let state = self.driver.store.snapshot();
         self.settled.retain(|id| state.networks.values().any(|network| network.id == *id));
         self.refused_removals.retain(|name, _| state.pool_removals.contains(name));
         let is_unused = state.networks.is_empty() && state.replacements.is_empty();
         let node = self.driver.mesh.get::<StatusReport>("/v1/status").ok();
         self.serve_containers(node.as_ref(), &state);
         let polls_docker = !is_unused && !self.driver.engine.is_stopped();
+        if polls_docker {
+            self.check_version();
+        }
         for id in state.replacements.keys().filter(|_| polls_docker) {
             let replaced = self.replacement(id);
             self.note("replace network", id, replaced);
@@ -98,6 +106,10 @@ impl<'a> Reconciler<'a> {
         let leases = self.note("list", "leases", leases);
         for (gateway, network) in state.networks.iter().filter(|_| polls_docker) {
             let reconciled = self.network(*gateway, network, &state, leases.as_deref());
+            // dockerd has just created the network, so it was not stopped on purpose.
+            if let (Err(error @ Error::Runtime { .. }), true) = (&reconciled, network.namespace.is_empty()) {
+                self.problems.push(format!("no container can start on the network {:.12}: {error}", network.id));
+            }
             self.note("update network", network.label(), reconciled);
         }
         for name in state.pool_removals.iter().filter(|_| leases.is_some()) {
@@ -105,9 +117,17 @@ impl<'a> Reconciler<'a> {
             self.note("remove pool", name, removed);
         }
         let (state, problems) = (self.driver.store.read(State::clone), std::mem::take(&mut self.problems));
-        let reported = self.reporter.update(&state, node.as_ref(), problems);
+        let reported = self.reporter.update(&self.driver.mesh, &state, node.as_ref(), problems);
         self.failures.extend(reported.err().map(|error| error.to_string()));
         std::mem::take(&mut self.failures)
+    }
+
+    fn check_version(&mut self) {
+        if self.docker.as_ref().is_none_or(|(at, _)| at.elapsed() >= VERSION_INTERVAL) {
+            self.docker = self.driver.engine.info().ok().map(|info| (Instant::now(), info));
+        }
+        let defect = self.docker.as_ref().and_then(|(_, info)| info.check_version().err());
+        self.problems.extend(defect.map(|error| error.to_string()));
     }
 
     /// Maintains DNS and published ports. They must not wait for dockerd.
@@ -152,7 +172,7 @@ impl<'a> Reconciler<'a> {
         let details = if stored.id.is_empty() { None } else { self.driver.engine.network(&stored.id)? };
         let Some(details) = details else {
             // A network that was just created is listed in a moment, and its name is needed before dockerd restarts.
-            self.awaits_network |= stored.namespace.is_empty();
+            self.retries_soon |= stored.namespace.is_empty();
             let is_gone = self.is_gone(&format!("{gateway} {}", stored.id));
             return if is_gone { networks::forget(self.driver, gateway) } else { Ok(()) };
         };
@@ -202,7 +222,9 @@ impl<'a> Reconciler<'a> {
         // A lease that meshd recovered from its peers has lost its network.
         let wanted = Some(addresses::lease_network(network, joined.bypasses_policy));
         match lease.filter(|lease| lease.routed && lease.pod.name == name && lease.network.as_deref() == wanted) {
-            Some(_) if endpoint.names.contains(name) && endpoint.hostname.is_some() => Ok(()),
+            Some(lease) if endpoint.names.contains(name) && endpoint.hostname.is_some() => {
+                names::retry(self.driver, key, endpoint, lease)
+            }
             Some(lease) => names::publish(self.driver, key, network, lease),
             // The container is stopping, or the host has rebooted.
             None if !link::exists(key, endpoint)? => Ok(()),
@@ -228,6 +250,7 @@ impl<'a> Reconciler<'a> {
         }
         let mut result = Ok(true);
         for stopped in self.driver.engine.stopped_containers(network)? {
+            self.driver.heartbeat.note_progress();
             let Some(details) = self.driver.engine.container(&stopped.id)? else { continue };
             let restarts = !matches!(details.host_config.restart_policy.name.as_str(), "" | "no");
             if restarts && details.state.error.contains(NOT_READY) {
@@ -248,10 +271,13 @@ impl<'a> Reconciler<'a> {
     }
 
     fn note<T>(&mut self, operation: &str, id: &str, result: Result<T>) -> Option<T> {
+        self.driver.heartbeat.note_progress();
         let record = |error: Error| {
             let failure = format!("failed to {operation} {id}: {error}");
             // meshd reports its own faults, and dockerd may have been stopped on purpose.
-            if !matches!(error.classify(), Error::NotReady(_) | Error::Runtime { .. }) {
+            if matches!(error.classify(), Error::NotReady(_) | Error::Runtime { .. }) {
+                self.retries_soon = true;
+            } else {
                 self.problems.push(failure.clone());
             }
             self.failures.push(failure);

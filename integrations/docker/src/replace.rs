@@ -14,9 +14,9 @@ use serde_json::json;
 
 use crate::driver::{Driver, lock};
 use crate::error::{Error, Result};
-use crate::pools;
 use crate::protocol::{DRIVER, IpamData};
 use crate::state::Network;
+use crate::{creating, pools};
 
 /// The address space of Docker's built-in IPAM.
 const BUILT_IN: &str = "LocalDefault";
@@ -33,7 +33,9 @@ pub(crate) fn schedule(driver: &Arc<Driver>, id: &str, ipam: &IpamData, configur
         return Err(Error::Invalid(format!("a meshwork network needs its own addresses; use --ipam-driver {DRIVER}")));
     }
     let subnet = chosen_subnet(driver, ipam.pool)?;
-    pools::check_new(driver, &Network { subnet, ..configured })?;
+    let network = Network { subnet, ..configured };
+    pools::check_new(driver, &network)?;
+    creating::check(driver, &network)?;
     driver.store.update(|state| state.replacements.insert(id.to_owned(), subnet))?;
     let (driver, id) = (Arc::clone(driver), id.to_owned());
     let poll = move || {

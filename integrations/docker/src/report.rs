@@ -1,19 +1,21 @@
 //! Writes the report that `meshctl status`, `ps` and `trace` show.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use meshwork_api::client::Client;
 use meshwork_api::docker::{DockerContainer, DockerNetwork, DockerStatus};
 use meshwork_api::link::Mac;
 use meshwork_api::model::StatusReport;
-use meshwork_sys::file::{self, Durability, Replacement};
+use meshwork_api::policy::PolicyList;
+use meshwork_sys::file::{self, Durability};
 use meshwork_sys::netlink::{Link, Netlink, Scope};
 use meshwork_sys::netns::NetNs;
 
+use crate::driver::Driver;
 use crate::error::{Error, Result};
 use crate::state::{Endpoint, State};
 
@@ -25,16 +27,22 @@ const MAX_LISTED: usize = 8;
 
 pub(crate) struct Reporter {
     path: PathBuf,
+    marker: PathBuf,
     /// When each current problem began.
     problems: BTreeMap<String, Instant>,
     warnings: Vec<String>,
-    /// The last report, and its file, whose lock shows that the driver runs.
-    written: Option<(DockerStatus, File)>,
+    written: Option<DockerStatus>,
 }
 
 impl Reporter {
-    pub(crate) fn new(daemon_socket: &Path) -> Self {
-        Self { path: DockerStatus::path(daemon_socket), problems: BTreeMap::new(), warnings: Vec::new(), written: None }
+    pub(crate) fn new(driver: &Driver) -> Self {
+        let (path, marker) = (DockerStatus::path(driver.mesh.socket()), driver.store.in_use_marker());
+        Self { path, marker, problems: BTreeMap::new(), warnings: Vec::new(), written: None }
+    }
+
+    /// Whether a problem is too recent to be reported.
+    pub(crate) fn has_new_problems(&self) -> bool {
+        self.problems.values().any(|since| since.elapsed() < MIN_PROBLEM_AGE)
     }
 
     /// Adds a warning to the next report.
@@ -45,6 +53,7 @@ impl Reporter {
     /// `node` is `None` while `meshd` is down.
     pub(crate) fn update(
         &mut self,
+        mesh: &Client,
         state: &State,
         node: Option<&StatusReport>,
         mut problems: Vec<String>,
@@ -62,31 +71,65 @@ impl Reporter {
             }
             report.networks.push(network);
         }
+        if node.is_some_and(|node| node.policy_controller == Some(true)) {
+            problems.extend(unenforced(mesh, state, &report));
+        }
         let since = |problem: &String| self.problems.get(problem).copied().unwrap_or_else(Instant::now);
         self.problems = problems.iter().map(|problem| (problem.clone(), since(problem))).collect();
         let lasting = self.problems.iter().filter(|(_, since)| since.elapsed() >= MIN_PROBLEM_AGE);
         report.problems = lasting.map(|(problem, _)| problem.clone()).take(MAX_LISTED).collect();
         report.warnings = node.map(|node| warnings(&report, node)).unwrap_or_default();
         report.warnings.append(&mut self.warnings);
-        self.write(report).map_err(Error::io(format!("write {}", self.path.display())))
+        let failed = |path: &PathBuf| Error::io(format!("update {}", path.display()));
+        // meshd takes a marker without a report for a driver that has not started.
+        if report.networks.is_empty() {
+            return [&self.marker, &self.path]
+                .into_iter()
+                .try_for_each(|path| file::remove(path).map_err(failed(path)));
+        }
+        self.write(report).map_err(failed(&self.path))?;
+        if !self.marker.exists() {
+            file::replace(&self.marker, b"", file::PRIVATE, Durability::Durable).map_err(failed(&self.marker))?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, report: DockerStatus) -> io::Result<()> {
-        if report.networks.is_empty() {
-            return file::remove(&self.path);
+        if self.written.as_ref() != Some(&report) || !self.path.exists() {
+            file::replace(&self.path, &serde_json::to_vec(&report)?, file::PRIVATE, Durability::Volatile)?;
+            self.written = Some(report);
         }
-        if self.written.as_ref().is_some_and(|(written, _)| *written == report) && self.path.exists() {
-            return Ok(());
-        }
-        let temporary = self.path.with_extension("new");
-        let replacement = Replacement::create(&temporary, 0o600)?;
-        let mut file = replacement.file().try_clone()?;
-        file.lock()?;
-        file.write_all(&serde_json::to_vec(&report)?)?;
-        replacement.commit(&self.path, Durability::Volatile)?;
-        self.written = Some((report, file));
         Ok(())
     }
+}
+
+/// The containers that a policy selects, and that have an unfiltered interface although their network does not allow that.
+fn unenforced(mesh: &Client, state: &State, report: &DockerStatus) -> Vec<String> {
+    let open = report.containers().filter(|container| !container.unfiltered.is_empty());
+    let open = Vec::from_iter(open.filter_map(|container| {
+        let endpoint = state.endpoints.get(&container.sandbox)?;
+        let network = state.networks.get(&endpoint.gateway).filter(|network| !network.allow_policy_bypass)?;
+        // mesh-npc reports those that published ports before it started.
+        endpoint.joined.as_ref().filter(|joined| !joined.bypasses_policy)?;
+        Some((format!("{}/{}", network.namespace, container.name), container.unfiltered.join(" and ")))
+    }));
+    if open.is_empty() {
+        return Vec::new();
+    }
+    let policies = match mesh.get::<PolicyList>("/v1/policy").map_err(|error| Error::Mesh(error).classify()) {
+        Ok(list) => list.policies,
+        // meshd reports a controller that is down.
+        Err(error) if error.is_temporary() => Vec::new(),
+        Err(error) => return vec![format!("cannot check the policies of containers on other networks: {error}")],
+    };
+    let selected = BTreeSet::from_iter(policies.into_iter().filter(|policy| !policy.staged).flat_map(|it| it.pods));
+    let describe = |(pod, interfaces): (String, String)| {
+        format!(
+            "network policy selects the container {pod}, but is not enforced on {interfaces}; disconnect the container from \
+             networks of other drivers, or create its meshwork network with --opt allow-policy-bypass=true"
+        )
+    };
+    open.into_iter().filter(|(pod, _)| selected.contains(pod)).map(describe).collect()
 }
 
 /// `None` unless the container has started.

@@ -7,6 +7,7 @@ use std::sync::{Arc, mpsc};
 
 use clap::Parser;
 use meshwork_api::client::Client;
+use meshwork_api::docker::DockerStatus;
 use meshwork_attach::saved::{DEFAULT_STATE_DIR, SavedAttachments};
 use meshwork_logging::LogFormat;
 use tokio::net::UnixListener;
@@ -85,6 +86,8 @@ async fn serve(flags: &Flags) -> Result<()> {
     meshwork_supervisor::spawn_thread("reconcile", move || reconcile::run(&reconciled, &woken))
         .and_then(|()| meshwork_supervisor::spawn_thread("reattach", move || reattacher.run()))
         .map_err(Error::io("start a thread"))?;
+    let (beating, report) = (Arc::clone(&driver), DockerStatus::path(&flags.socket));
+    meshwork_supervisor::spawn("heartbeat", async move { beating.heartbeat.run(&report).await });
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::io("handle SIGTERM"))?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::io("handle SIGINT"))?;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "serving the Docker driver");

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use ipnet::Ipv4Net;
+use meshwork_api::docker::IN_USE_MARKER;
 use meshwork_api::model::PodIdentity;
 use meshwork_attach::saved::write_atomically;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::driver::lock;
 use crate::error::{Error, Result};
 use crate::ports::Port;
+
+/// Precedes the namespace in the name of a network's own pool.
+pub(crate) const DEFAULT_POOL_PREFIX: &str = "docker-";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -70,7 +74,7 @@ impl Network {
     }
 
     pub(crate) fn pool_name(&self) -> String {
-        self.pool.clone().unwrap_or_else(|| format!("docker-{}", self.namespace))
+        self.pool.clone().unwrap_or_else(|| format!("{DEFAULT_POOL_PREFIX}{}", self.namespace))
     }
 }
 
@@ -89,8 +93,11 @@ pub(crate) struct Endpoint {
     /// Present between `Join` and `Leave`.
     pub(crate) joined: Option<Joined>,
     pub(crate) container: Option<Container>,
-    /// The published DNS names, once they include the aliases.
+    /// The DNS names, once they include the aliases.
     pub(crate) names: BTreeSet<String>,
+    /// Those of them that `meshd` has rejected.
+    #[serde(default)]
+    pub(crate) rejected_names: BTreeSet<String>,
     /// Known once the container has started, like its aliases.
     pub(crate) hostname: Option<String>,
     #[serde(default)]
@@ -102,9 +109,22 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     pub(crate) fn new(gateway: Ipv4Addr) -> Self {
-        let (address, address6, id, host_interface, joined, container, names, hostname, aliases, ports) =
+        let (address, address6, id, host_interface, joined, container, names, rejected_names, hostname, aliases, ports) =
             Default::default();
-        Self { gateway, address, address6, id, host_interface, joined, container, names, hostname, aliases, ports }
+        Self {
+            gateway,
+            address,
+            address6,
+            id,
+            host_interface,
+            joined,
+            container,
+            names,
+            rejected_names,
+            hostname,
+            aliases,
+            ports,
+        }
     }
 
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -158,6 +178,16 @@ impl Store {
         };
         let state = read().map_err(Error::io(format!("read {}", path.display())))?;
         Ok(Self { path, state: Mutex::new(state), writing: Mutex::default() })
+    }
+
+    pub(crate) fn in_use_marker(&self) -> PathBuf {
+        self.path.with_file_name(IN_USE_MARKER)
+    }
+
+    /// Waits for a write in progress, so that a stalled disk also stops the caller.
+    pub(crate) fn snapshot(&self) -> State {
+        let _writing = lock(&self.writing);
+        self.read(State::clone)
     }
 
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {

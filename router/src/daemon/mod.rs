@@ -203,6 +203,8 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     supervisor::spawn("mesh-npc check", watch_controller);
     let watch_disk = health::disk::watch(config.state_dir.clone(), allocator.store().clone(), node.clone());
     supervisor::spawn("disk check", watch_disk);
+    let watch_docker = health::docker::watch(config.socket.clone(), config.state_dir.clone(), node.clone());
+    supervisor::spawn("mesh-docker check", watch_docker);
     health::prober::start(node.clone(), ProbeAddresses::of(config.range4, config.range6))?;
     let service_proxy =
         ServiceProxy::start(settings.service_proxy.clone(), config, node.clone(), listener_state.subscribe())?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
+use meshwork_api::docker::DockerStatus;
 use meshwork_api::event::{Event, PodChange};
 use meshwork_api::health::ProbeReport;
 use meshwork_api::install::Step;
@@ -184,6 +185,8 @@ impl NodeHandle {
             { node.health.bgp = state; node.health.update("BGP", report) };
         fn report_proxy(summary: ProxySummary, report: TaskReport) -> () =
             { node.health.service_proxy = Some(summary); node.health.update("service proxy", report) };
+        fn report_docker(status: Option<DockerStatus>, report: TaskReport) -> () =
+            { node.health.docker = status; node.health.update("mesh-docker", report) };
         fn probe_targets() -> ProbeTargets = node.probe_targets();
         fn events() -> Vec<Event> = node.events();
         fn watch_events() -> (EventClock, Watcher<Event>) = node.watch_events();

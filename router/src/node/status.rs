@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use meshwork_api::docker::DockerStatus;
 use meshwork_api::event::Event;
 use meshwork_api::fault::{Fault, code, texts};
 use meshwork_api::model::{self, API_VERSION, IpamState, IpamSummary, PeerState, StatusReport};
@@ -41,9 +40,7 @@ impl Node {
         report.vpc_routes = VpcRoutes::read(&self.mesh.config().socket);
         report.overflows = self.overflows();
         report.warnings = self.warnings(&report.overflows);
-        report.docker = DockerStatus::read(&self.mesh.config().socket);
-        let of_docker = report.docker.iter().flat_map(|docker| &docker.warnings);
-        report.warnings.extend(of_docker.map(|warning| format!("mesh-docker: {warning}")));
+        report.docker.clone_from(&self.health.docker);
         let secrets = self.mesh.trust().secrets().iter();
         report.key_ids = secrets.map(|secret| data_encoding::HEXLOWER.encode(&secret.key_id())).collect();
         report.policy_controller = Some(self.io.policy.expects_controller());
@@ -149,7 +146,6 @@ impl Node {
         faults.extend(sidecar_faults(self.sidecar()));
         let vpc_errors = VpcRoutes::reasons(&self.mesh.config().socket);
         faults.extend(vpc_errors.map(|error| Fault::from_error(code::VPC_ROUTES_FAILED, error)));
-        faults.extend(DockerStatus::read(&self.mesh.config().socket).iter().flat_map(DockerStatus::faults));
         faults.extend(membership::faults::all(Instant::now(), &self.mesh, self.host.addresses()));
         let unknown = self.mesh.config().meaningless.iter();
         faults.extend(unknown.map(|name| {

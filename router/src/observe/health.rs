@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use meshwork_api::docker::DockerStatus;
 use meshwork_api::event::EventKind;
 use meshwork_api::fault::{Fault, code, texts};
 use meshwork_api::install::Step;
@@ -43,6 +44,7 @@ pub(crate) struct Health {
     pub(crate) probe_steps: Vec<Step>,
     pub(crate) service_proxy: Option<ProxySummary>,
     pub(crate) bgp: Arc<Bgp>,
+    pub(crate) docker: Option<DockerStatus>,
     recorded_ready: Option<bool>,
     /// Without digits, because durations and counters change while the fault stays the same.
     recorded_causes: Option<Vec<String>>,

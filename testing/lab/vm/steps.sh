@@ -106,6 +106,15 @@ step_docker_network() {
     check "a container joins it" guest \
         "docker run -d --name store --network store --ip $STORE --restart always --stop-signal KILL busybox /bin/busybox httpd -f"
     check "the other node reaches it" eventually prints web fetch $STORE
+    # Docker does not know this name, and the host's resolver does not know its short form.
+    guest 'meshctl dns add static.store 192.0.2.7' >>"$logs/docker.log"
+    check "the sandboxed driver answers its queries" eventually prints 192.0.2.7 \
+        guest 'docker exec store /bin/busybox nslookup -type=a static. 127.0.0.11'
+    check "and passes other names to Docker" eventually prints 'Address: 172\.' guest \
+        'docker network create side; docker network connect --alias beside side store
+        docker exec store /bin/busybox nslookup -type=a beside. 127.0.0.11 || true
+        docker network disconnect side store; docker network rm side'
+    check "the status lists the container" eventually prints 'containers: 1' guest 'meshctl status'
     check "a stopped Docker is not activated again" guest 'systemctl stop docker; sleep 12; ! systemctl is-active docker'
     guest 'systemctl start docker; docker start web'
     check "the container returns with Docker" eventually prints web fetch $STORE

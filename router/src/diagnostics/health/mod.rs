@@ -10,9 +10,11 @@
 //! - [`egress`]: whether the host firewall lets pods reach the outside and natively routed peers
 //! - [`controller`]: whether `mesh-npc` is running
 //! - [`disk`]: whether the state directory accepts writes
+//! - [`docker`]: what `mesh-docker` reports
 
 pub(crate) mod controller;
 pub(crate) mod disk;
+pub(crate) mod docker;
 mod egress;
 pub(crate) mod prober;
 mod report;

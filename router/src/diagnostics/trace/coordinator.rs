@@ -229,7 +229,8 @@ impl Trace<'_> {
         let small = self.probe(pod, protocol, server, request.size).await?;
         let mut steps = small.steps();
         let last = small.last_step();
-        let may_lose = self.outsider.is_none() && (last.status != TraceStatus::Failed || small.may_be_loss());
+        let is_stopped = last.status == TraceStatus::Failed || last.cause == Some(Cause::Policy);
+        let may_lose = self.outsider.is_none() && (!is_stopped || small.may_be_loss());
         self.timing.allow_for_loss();
         let (refined, loss) = tokio::join!(
             async { if last.cause == Some(Cause::PathDown) { self.check_underlay(&small).await } else { None } },

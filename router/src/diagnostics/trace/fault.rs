@@ -78,7 +78,7 @@ fn by_rule(journey: &Journey, rule: &TracedRule, known: Circumstances) -> Step {
     }
     match (table, chain) {
         (services::TABLE_NAME, _) => kube_proxy::no_endpoints(address),
-        (POLICY_TABLE, _) => by_policy(chain, known.policy, &known.unfiltered),
+        (POLICY_TABLE, _) => by_policy(journey, chain, known.policy, &known.unfiltered),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::EGRESS) => by_isolation("source", text),
         (guard::TABLE_NAME, _) if chain.starts_with(isolation::INGRESS) => by_isolation("destination", text),
         (guard::TABLE_NAME, isolation::DISPATCH) => Step::ok(
@@ -158,14 +158,18 @@ fn outside_nftables(journey: &Journey, hook: Hook, known: Circumstances) -> Step
         .unwrap_or_else(|| by_other_firewall(hook.name(), known.culprit))
 }
 
-fn by_policy(chain: &str, verdicts: Option<PacketVerdicts>, unfiltered: &[DockerContainer]) -> Step {
-    let (stage, direction, verdict) = match chain {
-        "deny_egress" => (Stage::EgressPolicy, "egress", verdicts.map(|verdicts| verdicts.egress)),
-        _ => (Stage::IngressPolicy, "ingress", verdicts.map(|verdicts| verdicts.ingress)),
+fn by_policy(journey: &Journey, chain: &str, verdicts: Option<PacketVerdicts>, unfiltered: &[DockerContainer]) -> Step {
+    let (stage, direction, subject, verdict) = match chain {
+        "deny_egress" => (Stage::EgressPolicy, "egress", journey.last.source, verdicts.map(|it| it.egress)),
+        _ => (Stage::IngressPolicy, "ingress", journey.last.destination, verdicts.map(|it| it.ingress)),
     };
     let mut step = Step::ok(stage, "", format!("network policy denies this {direction}"));
-    for DockerContainer { name, unfiltered, .. } in unfiltered {
-        step.detail += &format!(", but does not filter {} of the container {name}", unfiltered.join(" and "));
+    if let Some(container) = unfiltered.iter().find(|container| container.addresses.contains(&subject.ip())) {
+        let (name, interfaces) = (&container.name, container.unfiltered.join(" and "));
+        step.detail += &format!(" on the mesh link, but does not filter {interfaces} of the container {name}");
+        step.rule = verdict.filter(|verdict| !verdict.allowed).map(|verdict| verdict.reason);
+        step.remedy = Some("to enforce the policy, use only meshwork networks without allow-policy-bypass".to_owned());
+        return step.unknown(Cause::Policy);
     }
     let remedy = match verdict {
         Some(verdict) if !verdict.allowed => {

@@ -366,7 +366,8 @@ impl Evidence {
     pub(super) fn dns_fault(&self, needs_reply: bool) -> Option<Step> {
         let mut last = self.last_step();
         if !has_failed(&last) {
-            if !needs_reply || self.at_source.reply.is_some() {
+            // A container may reach its server through an interface that policy does not filter.
+            if !needs_reply || self.at_source.reply.is_some() || last.cause == Some(Cause::Policy) {
                 return None;
             }
             let node = if self.target.is_some() { self.target_node() } else { self.source_node() };

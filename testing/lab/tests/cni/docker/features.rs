@@ -154,7 +154,7 @@ fn check_bridge_isolation(machine: &Machine<'_>, other: &Machine<'_>) {
         machine.sh(&format!("docker network create -d meshwork --ipam-driver meshwork --opt isolated=false {network}"));
     }
     machine.sh("serve --name public --network open1 --publish 8081:80; serve --name plain --network open2");
-    machine.sh("meshctl expose");
+    machine.sh("meshctl node expose");
     let plain = machine.address("plain", "open2");
     let greeting = machine.wait_for(&format!("docker exec public {}", fetch(&plain)));
     assert_eq!(greeting, format!("hello {}", machine.address("public", "open1")));
@@ -168,7 +168,7 @@ fn check_bridge_isolation(machine: &Machine<'_>, other: &Machine<'_>) {
 
     // An exported service in another pool.
     machine.sh(&format!("meshctl service export plain.open 80:80 --address {plain}"));
-    let service = machine.wait_for(r"meshctl services | grep -oP '^plain.open +\K240[0-9.]+'");
+    let service = machine.wait_for(r"meshctl service list | grep -oP '^plain.open +\K240[0-9.]+'");
     machine.wait_for(&format!("docker exec plain {}", fetch(&service)));
     machine.fails(&format!("docker exec web {}", probe(&service)));
     machine.sh("meshctl service unexport plain.open");
@@ -180,7 +180,7 @@ fn check_bridge_isolation(machine: &Machine<'_>, other: &Machine<'_>) {
     let blocked = machine.fails(&format!("docker exec web socat -u TCP:{host}:8082,connect-timeout=3 -"));
     assert!(blocked.contains("timed out"), "{blocked}");
     machine.sh(&format!("iptables -D {dnat}"));
-    machine.sh("meshctl hide; docker rm --force public plain");
+    machine.sh("meshctl node hide; docker rm --force public plain");
 }
 
 #[test]

@@ -41,7 +41,7 @@ serve() { run --detach "$@" base socat TCP-LISTEN:80,fork,reuseaddr 'SYSTEM:echo
 /// Debian 12 has Docker 20.10, and Debian 13 has 26.1.
 pub(super) const RELEASES: [&str; 2] = ["bookworm", "trixie"];
 
-/// Debian 14 has Docker 28.5 or later.
+/// Debian 14 has Docker 28.5 or later. Its version still changes, so only ignored tests use it.
 pub(super) const NEWEST: &str = "forky";
 
 /// Two hosts whose DNS servers also listen where `--dns-host` would make them. Other names fail at once, at a closed port.
@@ -83,7 +83,8 @@ impl<'a> Machine<'a> {
 
     fn boot_release(lab: &'a Lab, number: u16, release: &str) -> Self {
         let host = lab.host(number);
-        let docker = tools::share("docker", release).display().to_string();
+        let set = if release == NEWEST { "docker_newest" } else { "docker" };
+        let docker = tools::share(set, release).display().to_string();
         let compose = tools::share("docker", "trixie/usr/libexec/docker/cli-plugins").display().to_string();
         let ours = Binaries::find().unwrap().meshctl.parent().unwrap().display().to_string();
         let (directory, socket) = (host.directory().display().to_string(), host.socket().display().to_string());
@@ -95,7 +96,7 @@ impl<'a> Machine<'a> {
             format!("CGROUP={cgroup}"),
             format!("MESHD_SOCKET={socket}"),
             format!("MESH_DOCKER_SOCKET={socket}"),
-            format!("MESH_DOCKER_STATE_DIR={directory}/driver"),
+            format!("MESH_DOCKER_STATE_DIR={directory}/state/docker"),
         ];
         let unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", BOOT];
         let line = ["env", "-i"].into_iter().chain(environment.iter().map(String::as_str)).chain(unshare);
@@ -133,6 +134,13 @@ impl<'a> Machine<'a> {
     #[track_caller]
     pub(super) fn wait_for_status(&self, text: &str) -> String {
         self.wait_for(&format!("meshctl status >status || true; cat status; grep -qF -e '{text}' status"))
+    }
+
+    /// Waits until `meshctl status` exits with 1 and has this code and text.
+    #[track_caller]
+    pub(super) fn wait_for_fault(&self, code: &str, text: &str) {
+        let fails = "meshctl status >status || exit=$?; cat status; [ \"$exit\" = 1 ]";
+        self.wait_for(&format!("{fails}; grep -q {code} status; grep -qF -e '{text}' status"));
     }
 
     /// Waits until a container resolves `name` to exactly these addresses.

@@ -6,6 +6,7 @@ mod machine;
 mod names;
 mod ports;
 mod restarts;
+mod status;
 
 use std::fs;
 
@@ -110,6 +111,10 @@ fn a_network_spans_hosts_with_names_policy_and_isolation() {
     // A node is unhealthy while its upstream is down.
     one.sh(&format!("start python3 -c '{UPSTREAM}'"));
     check_contradictory_subnets(&one);
+    one.create_network("--subnet 10.43.0.0/24 even");
+    two.wait_for("meshctl pool list | grep docker-even");
+    let refused = two.fails("docker network create -d meshwork --subnet 10.44.0.0/24 even");
+    assert!(refused.contains("--subnet 10.43.0.0/24"), "{refused}");
     check_ports_published_before_the_controller(&one);
     check_only_real_repairs_are_logged(two.host);
 }
@@ -119,7 +124,7 @@ fn check_contradictory_subnets(machine: &Machine<'_>) {
     machine.sh("meshctl pool create docker-odd 10.41.0.0/24");
     let refused = machine.fails("docker network create -d meshwork --opt pool=docker-odd --subnet 10.42.0.0/24 odd");
     assert!(refused.contains("--subnet 10.41.0.0/24"), "{refused}");
-    // Docker does not name the network until it exists.
+    // Docker 20.10 gives no sign of the network's name until it exists.
     machine.create_network("--subnet 10.42.0.0/24 odd");
     assert!(machine.wait_for_status("--subnet 10.41.0.0/24").contains("docker_network_failed"));
     machine.sh("docker network rm odd");
@@ -147,8 +152,9 @@ fn check_ports_published_before_the_controller(machine: &Machine<'_>) {
     // The report must not depend on the driver.
     machine.sh("stop mesh-docker KILL");
     let _controller = enforce_policy(machine.host);
+    machine.wait_for_fault("docker_driver_down", "mesh-docker is not running");
     let status = machine.wait_for("meshctl status >status || [ $? = 1 ] && cat status && grep -q shop/early status");
-    for part in ["docker_gwbridge", "restart it", "mesh-docker is not running"] {
+    for part in ["docker_gwbridge", "restart it"] {
         assert!(status.contains(part) && !status.contains("exempt"), "{status}");
     }
     assert_eq!(machine.sh("meshctl status >/dev/null || echo $?"), "1");

@@ -53,6 +53,29 @@ fn two_hosts_answer_as_the_newest_docker_does_on_one() {
     compare(&one, &two);
 }
 
+#[test]
+#[ignore = "restarts dockerd"]
+fn dns_servers_in_daemon_json_get_only_outside_names() {
+    let lab = lab("dockerjson");
+    let [one, two] = boot_releases(&lab, RELEASES);
+    for (machine, name) in [(&one, "srv-one"), (&two, "srv-two")] {
+        let site = machine.host.underlay()[0];
+        machine.sh(&format!("start python3 -c '{SITE}' {site} {PUBLIC}"));
+        machine.sh(&format!(r#"mkdir -p /etc/docker; echo '{{"dns": ["{site}"]}}' >/etc/docker/daemon.json"#));
+        machine.sh("stop dockerd TERM; start_dockerd");
+        machine.wait_for("docker version");
+        machine.create_network("shop");
+        machine.sh(&format!("serve --name {name} --network shop"));
+    }
+    for (near, client, far, server) in [(&one, "srv-one", &two, "srv-two"), (&two, "srv-two", &one, "srv-one")] {
+        near.wait_for(&format!("meshctl dns list | grep {server}"));
+        near.wait_for_name(client, "www.example.com", &[PUBLIC]);
+        near.wait_for_name(client, server, &[&far.address(server, "shop")]);
+        let asked = near.sh("cat python3.log");
+        assert!(asked.contains("example") && !asked.contains(server), "{asked}");
+    }
+}
+
 /// Makes the site's resolver the host's, through a symbolic link, and returns its address.
 fn use_site_resolver(machine: &Machine<'_>) -> String {
     let site = machine.host.underlay()[0].to_string();

@@ -1,7 +1,7 @@
 //! Published ports and other interfaces under network policy.
 
 use super::machine::{Machine, NEWEST, RELEASES, boot_releases, lab};
-use super::{enforce_policy, fetch};
+use super::{UPSTREAM, enforce_policy, fetch};
 
 #[test]
 #[ignore = "starts a dozen containers on each release"]
@@ -52,11 +52,28 @@ fn check(near: &Machine<'_>, outside: &Machine<'_>) {
         outside.wait_for(&get("8080"));
     }
 
-    near.sh("docker network create side; docker network connect side closed");
-    let warning = near.wait_for_status("does not filter");
-    assert!(warning.contains("closed (eth1)") && !warning.contains("web ("), "{warning}");
-    near.wait_for("(meshctl trace shop/closed shop/web:80 || true) | tee /dev/stderr | grep 'does not filter eth1'");
+    check_second_network(near);
     near.sh("docker rm --force web closed");
     near.fails("nft list table ip meshwork-docker");
     assert!(outside.fails(&get("8080")).contains("refused"));
+}
+
+/// A policy selects the container `closed`, and none selects `web`.
+fn check_second_network(machine: &Machine<'_>) {
+    let trace = |text: &str| {
+        machine.wait_for(&format!(
+            "meshctl trace shop/closed shop/web:80 >trace || true; cat trace; grep -q '{text}' trace"
+        ))
+    };
+    machine.sh(&format!("start python3 -c '{UPSTREAM}'"));
+    machine.sh("docker network create side; docker network connect side web");
+    machine.wait_for("meshctl status | grep 'does not filter.*web'");
+    trace("Result: *unreachable at step egress policy");
+
+    machine.sh("docker network connect side closed");
+    machine.wait_for_fault("docker_network_failed", "shop/closed, but is not enforced on eth1");
+    assert!(!machine.fails("meshctl status").contains("shop/web"));
+    assert!(trace("Result: *inconclusive").contains("does not filter eth1"));
+    machine.sh("docker network disconnect side closed");
+    machine.wait_for("meshctl status");
 }

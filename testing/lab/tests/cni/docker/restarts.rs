@@ -174,6 +174,6 @@ fn attached_containers_are_reattached_until_detached_or_removed() {
     near.wait_for(&format!("podman exec box ping -c1 -w1 {far}"));
     near.wait_for_leases(&["box"]);
     near.sh("podman rm --force --time 0 box");
-    near.wait_for("[ -z \"$(ls driver/attachments)\" ]");
+    near.wait_for("[ -z \"$(ls state/docker/attachments)\" ]");
     near.wait_for_leases(&[]);
 }
