@@ -91,18 +91,27 @@ impl View<'_> {
         block.prefix_len() > self.config.max_prefix_len() || self.space.withholds_any(block)
     }
 
-    /// Whether gossip shows that a peer has drained and owns nothing.
-    pub(crate) fn has_drained(&self, peer: PeerId) -> bool {
-        self.peers.get(peer).is_some_and(|member| member.deed.leaves) && !self.ring.is_owner(peer)
+    /// The round in which a peer drained, if it owns nothing. Restarts can make gossip forget the drain before the peer has
+    /// been removed, but its witnesses still have the record that it emptied.
+    pub(crate) fn drained_in(&self, peer: PeerId) -> Option<u32> {
+        let published = self.peers.get(peer).map(|member| &member.deed);
+        let emptied = self.snapshot.record_of(peer).filter(|record| {
+            let is_latest = record.ballot.writer == peer && published.is_none_or(|it| it.round <= record.ballot.round);
+            is_latest && record.write > 1 && record.owned.is_empty() && record.given.is_empty()
+        });
+        let round = published.filter(|it| it.leaves).map(|it| it.round).or(emptied.map(|record| record.ballot.round));
+        round.filter(|_| !self.ring.is_owner(peer))
     }
 
     /// Whether no promise is expected of a peer any more. A removal stops counting once its writer is no member, so a newer node
     /// can find revoked peers in gossip that seem never to have been removed. They cannot answer, and have nothing to report.
     pub(crate) fn has_departed(&self, peer: PeerId) -> bool {
+        let was_emptied =
+            || self.snapshot.record_of(peer).is_some_and(|it| it.ballot.writer != peer && it.owned.is_empty());
         let is_expelled = || {
             self.ring.remote().distrust().is_revoked(peer)
                 && !self.ring.is_owner(peer)
-                && self.peers.voter_table().get(peer).admitted.is_none()
+                && (self.peers.voter_table().get(peer).admitted.is_none() || was_emptied())
         };
         self.peers.is_gone(peer) || is_expelled()
     }

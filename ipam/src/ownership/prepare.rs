@@ -216,7 +216,8 @@ impl PreparePhase {
 
     /// The nodes that vouch for nothing in their promises, as those do that have lost most of their voters.
     pub(crate) fn abstaining(&self) -> impl Iterator<Item = PeerId> {
-        let abstains = |promise: &Promise| promise.ring.is_none() && !promise.is_fresh && !promise.is_proven;
+        // A witness's report of a leftover record has the same form, except for the silence.
+        let abstains = |it: &Promise| it.ring.is_none() && !it.is_fresh && !it.is_proven && it.silence < u64::MAX;
         self.promises.iter().filter(move |(_, promise)| abstains(promise)).map(|(node, _)| *node)
     }
 

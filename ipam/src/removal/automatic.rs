@@ -108,9 +108,10 @@ impl AutoRemoval {
         if view.peers.is_removed(peer) || !is_in_range(view, peer) {
             return None;
         }
-        match view.peers.get(peer).filter(|_| view.has_drained(peer)) {
-            Some(member) if !view.is_strict() => {
-                Some((Trigger::Departed { round: member.deed.round }, DEPARTURE_DELAY))
+        match view.drained_in(peer) {
+            Some(round) if !view.is_strict() => {
+                let has_announced = view.peers.get(peer).is_some_and(|member| member.deed.leaves);
+                Some((Trigger::Departed { round }, if has_announced { DEPARTURE_DELAY } else { DEAD_AFTER }))
             }
             _ => {
                 let announced = view.peers.ephemeral().get(&peer).map(|timeout| DEAD_AFTER.max(*timeout));

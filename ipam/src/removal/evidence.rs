@@ -56,7 +56,7 @@ pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
 /// Whether every node that has not promised has drained or is removed. Even if such nodes are running in another
 /// partition, they have no donor there.
 pub(super) fn lacks_only_departed(view: &View<'_>, prepare: &PreparePhase) -> bool {
-    prepare.missing().into_iter().all(|node| view.has_drained(node) || view.has_departed(node))
+    prepare.missing().into_iter().all(|node| view.drained_in(node).is_some() || view.has_departed(node))
 }
 
 /// Whether the promises bear out the cause of an automatic removal, which came from gossip.

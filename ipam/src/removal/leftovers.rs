@@ -33,7 +33,7 @@ impl Leftovers {
 
     /// Handles a witness's report of a record that a removal did not reach.
     pub(super) fn on_report(&mut self, peers: &Peers, peer: PeerId, record: OwnershipRecord) {
-        if peers.is_removed_here(peer) && peers.predates_removal(peer, record.ballot) {
+        if peers.is_removed_here(peer) && is_left_over(peers, peer, &record) {
             self.reported.insert(peer, record.witnesses);
         }
     }
@@ -80,12 +80,18 @@ impl Leftovers {
     }
 }
 
-/// Non-empty records stored here that predate their owners' removal, with the promised ballots. No other node may
+/// Non-empty records stored here that their owners' removal has not emptied, with the promised ballots. No other node may
 /// have them.
 fn missed_records<'a>(view: &View<'a>) -> impl Iterator<Item = (PeerId, Ballot, &'a OwnershipRecord)> {
     view.peers.removed().iter().filter_map(|peer| {
         let state = view.snapshot.wards.get(peer)?;
         let record = state.deed.as_ref().filter(|record| !record.is_empty())?;
-        view.peers.predates_removal(*peer, record.ballot).then_some((*peer, state.promised, record))
+        is_left_over(view.peers, *peer, record).then_some((*peer, state.promised, record))
     })
+}
+
+/// The remover's own write counts too. If a restart interrupts the removal, nothing else may show the remaining blocks.
+fn is_left_over(peers: &Peers, peer: PeerId, record: &OwnershipRecord) -> bool {
+    let has_blocks = !record.owned.is_empty() || !record.given.is_empty();
+    peers.predates_removal(peer, record.ballot) || has_blocks && Some(record.ballot) == peers.removal_ballot(peer)
 }

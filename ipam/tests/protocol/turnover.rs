@@ -281,3 +281,39 @@ fn a_newcomers_removal_names_the_node_whose_dead_voters_must_be_removed_first() 
     world.run_for(40);
     assert_eq!((owned(&world, &[0, newcomer, newcomer + 1]), world.fault()), (RANGE_SIZE, None));
 }
+
+#[test]
+fn a_drained_peer_is_removed_although_restarts_made_gossip_forget_the_drain() {
+    let mut world = mesh(3, Settings::AVAILABLE);
+    world.run_for(15);
+    world.partition(2, 1);
+    world.run_for(10);
+    world.release(0, "node");
+    world.leave(0, Duration::from_secs(40));
+    world.run_for(40);
+    assert_eq!(world.stats.left, 1);
+    world.destroy(0);
+    world.partition(2, 0);
+    power_cut(&mut world, &[0]);
+    world.run_for(70);
+    assert!(world.nodes[1].disk.removals.get(&world.id(0)).is_some_and(|removal| removal.settled));
+    assert_eq!((owned(&world, &[1, 2]), world.fault()), (RANGE_SIZE, None));
+}
+
+#[test]
+fn a_removal_that_a_power_cut_interrupts_at_any_point_is_completed() {
+    let mut interrupted = 0;
+    for deliveries in 0..40 {
+        let mut world = mesh(3, Settings::AVAILABLE);
+        world.destroy(0);
+        world.run_for(35);
+        world.remove(1, 0, false, Duration::from_secs(10));
+        (0..deliveries).for_each(|_| world.deliver());
+        let Some(removal) = world.nodes[1].disk.removals.get(&world.id(0)) else { continue };
+        interrupted += usize::from(!removal.settled);
+        power_cut(&mut world, &[0]);
+        world.run_for(70);
+        assert_eq!((owned(&world, &[1, 2]), world.fault()), (RANGE_SIZE, None), "after {deliveries} messages");
+    }
+    assert!(interrupted > 1);
+}

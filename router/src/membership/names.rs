@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use meshwork_wire::PeerId;
-use meshwork_wire::record::WitnessSets;
+use meshwork_wire::record::{Ring, WitnessSets};
 
 use super::Mesh;
 
@@ -73,7 +73,10 @@ pub(crate) fn find_removal_target(mesh: &Mesh, name: &str, force: bool) -> Resul
             let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
             // A database from an older release has the witnesses' ids, but no names.
             let witnesses = mesh.gossip().entries::<WitnessSets>().flat_map(|(_, (), record)| record.witnesses);
-            resolve(name, witnesses.map(|id| (id, ["", ""])).chain([own]))
+            // After all nodes have restarted, only IPAM may know a peer whose removal is unfinished.
+            let owners = mesh.gossip().entries::<Ring>().map(|(.., block)| block.owner);
+            let ids = witnesses.chain(owners).chain(mesh.removals().ever_removed());
+            resolve(name, ids.map(|id| (id, ["", ""])).chain([own]))
         }
         NameError::Ambiguous { among, .. } => {
             let (removed, others): (Vec<_>, Vec<_>) =
