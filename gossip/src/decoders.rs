@@ -1,10 +1,16 @@
 //! Entry points for the fuzz harnesses.
 
+use std::time::Instant;
+
 use meshwork_identity::Identity;
-use meshwork_wire::{PeerId, frame};
+use meshwork_wire::record::{NameData, NameRecord, Names, PodKey, PodRecord, Pods};
+use meshwork_wire::service::Services;
+use meshwork_wire::{Incarnation, PeerId, frame};
 use serde_bytes::ByteBuf;
 
+use crate::extension::rows;
 use crate::frames::{Base, Delta, Frame, Manifest, Part, PulledDelta, ShortVersion, Summary, Version};
+use crate::gossip::Gossip;
 use crate::hash::Hash;
 use crate::limits::MAX_FRAME;
 use crate::store::block::{Block, Changes};
@@ -80,4 +86,67 @@ fn sign(manifest: Manifest, root: Option<Hash>, identities: &[Identity]) -> Mani
     let number = manifest.origin.0.first().copied().map_or(0, usize::from);
     let Some(identity) = identities.get(number % identities.len().max(1)) else { return manifest };
     Manifest::sign(identity, Version { root: root.unwrap_or(manifest.version.root), ..manifest.version })
+}
+
+/// Reads the input as the rows of an extension, and as a transfer message to a node that awaits one.
+pub fn extension(bytes: &[u8]) {
+    if let Ok(block) = Block::parse_bounded(bytes, rows::BOUNDS) {
+        let counts = [
+            rows::read::<Pods>(&block, None).count(),
+            rows::read::<Names>(&block, None).count(),
+            rows::read::<Services>(&block, None).count(),
+        ];
+        assert!(counts.iter().sum::<usize>() <= block.entries().count());
+        assert_eq!(
+            Block::default().with_bounded(&block.values_of(block.changed_names(&Block::default())), rows::BOUNDS),
+            Ok(block)
+        );
+    }
+    let ([mut origin, mut reader], _) = fetching();
+    let _ = (origin.on_transfer(reader.id, bytes), reader.on_transfer(origin.id, bytes));
+    assert!(reader.entries::<Pods>().eq(origin.entries::<Pods>()), "no message alters an extension");
+}
+
+/// A request, its answer, and the extension in that.
+#[must_use]
+pub fn extension_seeds() -> Vec<Vec<u8>> {
+    let ([origin, mut reader], mut seeds) = fetching();
+    seeds.iter().for_each(|payload| drop(reader.on_transfer(origin.id, payload)));
+    seeds.push(reader.extensions.block(origin.id).expect("the answer is complete").bytes().to_vec());
+    seeds
+}
+
+/// An origin and a neighbour to which the answer to its request has not been delivered, with both payloads.
+fn fetching() -> ([Gossip; 2], Vec<Vec<u8>>) {
+    let now = Instant::now();
+    let [mut origin, mut reader] = [1, 2].map(|seed| {
+        let mut node = Gossip::new(Identity::from_seed([seed; 32]).into(), Incarnation(1), now);
+        node.enable_extensions(now).expect("it fits");
+        node
+    });
+    for name in ('a'..='p').map(String::from) {
+        let (labels, addresses) = ([("notes".to_owned(), "x".repeat(500))].into(), Vec::new());
+        let key = PodKey { sandbox: name.clone(), interface: String::new() };
+        origin
+            .put::<Pods>(now, &key, &PodRecord { namespace: String::new(), name, labels, addresses })
+            .expect("it fits");
+    }
+    let records = vec![NameRecord { data: NameData::Text(String::new()), ttl_s: 1, owner: None }];
+    origin.put::<Names>(now, &"db".to_owned(), &records).expect("it fits");
+    origin.link_up(now, reader.id, reader.public_key());
+    reader.link_up(now, origin.id, origin.public_key());
+    let (mut nodes, mut payloads) = ([origin, reader], Vec::new());
+    for _ in 0..8 {
+        let [from, to] = &mut nodes;
+        while let Some(transmit) = from.poll_transmit() {
+            if let Ok(Frame::Message(message)) = frame::decode(&transmit.frame, MAX_FRAME) {
+                payloads.push(message.payload);
+            }
+            if payloads.len() < 2 {
+                to.receive(now, from.id, &transmit.frame).expect("honest nodes behave");
+            }
+        }
+        nodes.reverse();
+    }
+    (nodes, payloads)
 }

@@ -7,7 +7,7 @@ use meshwork_wire::frame::FrameError;
 use meshwork_wire::record::StoreId;
 use meshwork_wire::{Incarnation, MemberState, PeerId};
 
-use crate::limits::{MAX_MEMBERS, MAX_ORIGIN, MAX_VALUE};
+use crate::limits::MAX_MEMBERS;
 
 /// A frame to send over the link to `to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,10 +105,10 @@ pub struct Member {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The key or value is too long.
-    #[error("the entry exceeds the gossip size limit of {MAX_VALUE} bytes; use shorter names or labels")]
+    #[error("the entry exceeds gossip's size limit; use shorter names or labels, or fewer records per name")]
     Entry,
     /// This node's entries are too large in total.
-    #[error("this node's gossip entries would exceed {MAX_ORIGIN} bytes; run fewer pods on it or use fewer labels")]
+    #[error("this node's gossip entries would exceed their quota; use fewer pods, names or labels on it")]
     Origin,
 }
 

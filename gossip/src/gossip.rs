@@ -12,6 +12,7 @@ use meshwork_wire::{Incarnation, PeerId, frame};
 
 use crate::clock::RunningClock;
 use crate::event::{Counters, Event, Member, ReceiveError, Transmit};
+use crate::extension::Extensions;
 use crate::frames::{Frame, Hello, Name, Version};
 use crate::limits::{FLUSH_BURST, FLUSH_INTERVAL, MAX_FRAME};
 use crate::link::{Link, LinkSet};
@@ -21,7 +22,7 @@ use crate::routing::Routes;
 use crate::routing::message::EarlyMessage;
 use crate::store::delta_cache::DeltaCache;
 use crate::store::local::SignedHistory;
-use crate::store::replica::{Pool, Replica, empty_version};
+use crate::store::replica::{Pool, Replica};
 use crate::sync::pull::{Pulls, Want};
 
 /// The largest encode buffer to retain. Longer frames are rare, and a simulation has a buffer per node.
@@ -34,6 +35,7 @@ pub struct Gossip {
     pub(crate) id: PeerId,
     pub(crate) pool: Arc<Pool>,
     pub(crate) members: Members,
+    pub(crate) extensions: Extensions,
     /// Local entries changed since the last signed manifest, and the size of their delta.
     pub(crate) unsigned: BTreeSet<Name>,
     pub(crate) unsigned_size: usize,
@@ -111,6 +113,7 @@ impl Gossip {
             id,
             pool,
             members: Members::new(id),
+            extensions: Extensions::default(),
             unsigned: BTreeSet::new(),
             unsigned_size: 0,
             urgent: false,
@@ -151,7 +154,7 @@ impl Gossip {
             served: id,
             identity,
         };
-        gossip.publish(empty_version(incarnation));
+        gossip.publish(incarnation, 0);
         gossip
     }
 
@@ -218,7 +221,7 @@ impl Gossip {
         }
     }
 
-    fn count(&mut self, misbehaved: &ReceiveError) {
+    pub(crate) fn count(&mut self, misbehaved: &ReceiveError) {
         let counter = match misbehaved {
             ReceiveError::Malformed(_) => &mut self.counters.malformed,
             ReceiveError::Forged(_) | ReceiveError::Altered(_) => &mut self.counters.forged,
@@ -397,7 +400,9 @@ impl Gossip {
     /// [`FLUSH_INTERVAL`].
     fn flush(&mut self) {
         let now = self.clock.observed();
+        self.review_copies(now);
         self.sign_due(now);
+        self.poll_fetches(now);
         if !self.needs_flush {
             return;
         }

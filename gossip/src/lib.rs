@@ -25,6 +25,7 @@ mod compat;
 #[doc(hidden)]
 pub mod decoders;
 mod event;
+mod extension;
 mod frames;
 mod gossip;
 mod hash;

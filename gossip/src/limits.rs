@@ -16,8 +16,29 @@ pub const MAX_KEY: usize = 512;
 /// Maximum encoded value size in bytes: enough for a pod with many labels, and less than a batch.
 pub const MAX_VALUE: usize = 16 * 1024;
 
-/// Maximum bytes per origin, including keys and [`ENTRY_OVERHEAD`]. Bounds the cost of a malicious member.
+/// Maximum bytes of an origin's base map, including keys and [`ENTRY_OVERHEAD`]. Bounds the cost of a malicious member.
 pub const MAX_ORIGIN: usize = 64 * 1024;
+
+/// Maximum bytes of an origin's entries in one extensible store, before any items are shared.
+pub const MAX_STORE: usize = 4 << 20;
+
+/// Maximum encoded size of a value in such a store: enough for a name that 1,000 dual-stack containers share, twice over.
+pub const MAX_SPLIT_VALUE: usize = 512 << 10;
+
+/// Maximum bytes of an origin's extension.
+pub(crate) const MAX_EXTENSION: usize = 8 << 20;
+
+/// Maximum bytes of all peers' extensions: twice what 1,000 nodes with 1,000 pods each need.
+pub(crate) const MAX_HELD_EXTENSIONS: usize = 512 << 20;
+
+/// Extensible stores up to this total size stay in the base map, where updates arrive a round trip per hop sooner.
+pub(crate) const EXTENSION_THRESHOLD: usize = 8 << 10;
+
+/// How long the base map repeats the entries of a new extension if no peer runs an earlier release.
+pub(crate) const COPY_PERIOD: Duration = Duration::from_secs(30);
+
+/// Every node hashes each version of an extension, so a large one is signed less often: every 50 ms at 1 MB.
+pub(crate) const SIGNED_BYTES_PER_MILLISECOND: usize = 20 << 10;
 
 /// Bytes charged per entry, so that the number of empty entries is bounded too.
 pub const ENTRY_OVERHEAD: usize = 16;

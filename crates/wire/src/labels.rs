@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::labels::*;
-use crate::record::{PodKey, impl_store};
+use crate::record::{Layout, PodKey, Store, StoreId, impl_store};
 
 /// Total size limit of one set in [`LabelKeys`], about 100 typical keys.
 const MAX_BYTES: usize = 4096;
@@ -16,12 +16,19 @@ const MAX_KEYS_PER_PEER: usize = 64;
 /// The label keys that a peer requests and publishes. At most one entry per origin.
 pub struct LabelRequests;
 
-impl_store!(LabelRequests, id: 12, name: "label-wishes", key: (), value: LabelRequest);
+impl Store for LabelRequests {
+    const ID: StoreId = StoreId(12);
+    const NAME: &'static str = "label-wishes";
+    type Key = ();
+    type Value = LabelRequest;
+    /// The entry must arrive together with the [`PodLabels`] that it describes.
+    const LAYOUT: Layout = Layout::SeparateItems;
+}
 
 /// The pod labels requested by other clusters. If a key is in [`LabelRequest::told`] but not here, the pod lacks that label.
 pub struct PodLabels;
 
-impl_store!(PodLabels, id: 13, name: "pod-labels", key: PodKey, value: LabelRecord);
+impl_store!(PodLabels, id: 13, name: "pod-labels", key: PodKey, value: LabelRecord, SharedItems: |labels| &mut labels.pod);
 
 /// A peer's entry in [`LabelRequests`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -25,16 +25,65 @@ pub trait Store {
     type Key: Serialize + DeserializeOwned + Ord + Clone;
     /// The value type.
     type Value: Serialize + DeserializeOwned + Clone + PartialEq;
+    /// How entries are stored on a node that has many. It is part of the wire format.
+    const LAYOUT: Layout = Layout::Base;
+
+    /// Moves the items that the layout stores separately out of a value, and encodes them.
+    fn take_items(_value: &mut Self::Value) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
+    /// Returns one of those items to a value, or fails if it is malformed.
+    fn add_item(_value: &mut Self::Value, _item: &[u8]) -> Option<()> {
+        None
+    }
+}
+
+/// Where a store's entries are kept. All layouts but the first are extensible: they can outgrow a node's 64 KB base map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Layout {
+    /// Always in the base map.
+    Base,
+    /// A value's items, if any, are replicated one by one. They lose their order and their duplicates.
+    SeparateItems,
+    /// An item that several values have is replicated once.
+    SharedItems,
+}
+
+/// Implements [`Store::take_items`] for a collection.
+pub fn encode_items<C: Default + IntoIterator<Item: Serialize>>(items: &mut C) -> Vec<Vec<u8>> {
+    std::mem::take(items).into_iter().map(|item| crate::frame::encode(&item)).collect()
+}
+
+/// Implements [`Store::add_item`] for a collection.
+pub fn decode_item<C: IntoIterator<Item: DeserializeOwned> + Extend<C::Item>>(
+    items: &mut C,
+    item: &[u8],
+) -> Option<()> {
+    crate::frame::decode(item, item.len()).ok().map(|item| items.extend([item]))
 }
 
 /// Implements [`Store`] for a marker type.
 macro_rules! impl_store {
-    ($store:ty, id: $id:literal, name: $name:literal, key: $key:ty, value: $value:ty) => {
+    ($store:ty, id: $id:literal, name: $name:literal, key: $key:ty, value: $value:ty
+        $(, $layout:ident: |$it:ident| $items:expr)?) => {
         impl $crate::record::Store for $store {
             const ID: $crate::record::StoreId = $crate::record::StoreId($id);
             const NAME: &'static str = $name;
             type Key = $key;
             type Value = $value;
+            $(
+                const LAYOUT: $crate::record::Layout = $crate::record::Layout::$layout;
+
+                fn take_items($it: &mut $value) -> Vec<Vec<u8>> {
+                    $crate::record::encode_items($items)
+                }
+
+                fn add_item($it: &mut $value, item: &[u8]) -> Option<()> {
+                    $crate::record::decode_item($items, item)
+                }
+            )?
         }
     };
 }
@@ -58,7 +107,7 @@ impl_store!(Ring, id: 3, name: "ring", key: Ipv4Net, value: RingBlock);
 /// Pods of a peer, keyed by sandbox and interface.
 pub struct Pods;
 
-impl_store!(Pods, id: 4, name: "pods", key: PodKey, value: PodRecord);
+impl_store!(Pods, id: 4, name: "pods", key: PodKey, value: PodRecord, SharedItems: |pod| &mut pod.labels);
 
 /// A coarse hint of a peer's free addresses, separate from ownership.
 pub struct FreeSpace;
@@ -83,7 +132,7 @@ impl_store!(Seeds, id: 8, name: "seeds", key: (), value: SeedsRecord);
 /// Static DNS records added on a peer, keyed by name relative to the mesh domain.
 pub struct Names;
 
-impl_store!(Names, id: 9, name: "names", key: String, value: Vec<NameRecord>);
+impl_store!(Names, id: 9, name: "names", key: String, value: Vec<NameRecord>, SeparateItems: |records| records);
 
 /// A peer's multicast subscriptions, keyed by group.
 pub struct Groups;

@@ -14,7 +14,8 @@ pub const MAX_LABEL_LEN: usize = 63;
 /// publisher is needed.
 pub struct Services;
 
-impl_store!(Services, id: 11, name: "services", key: ServiceKey, value: ServiceRecord);
+impl_store!(Services, id: 11, name: "services", key: ServiceKey, value: ServiceRecord,
+    SeparateItems: |service| &mut service.endpoints);
 
 /// Name of a Service. The same name in two clusters is the same Service, by the rules of Kubernetes' multi-cluster Services (KEP-1645).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -28,6 +28,7 @@ impl Gossip {
     /// Adds or replaces an authenticated link to `peer`. The remote driver must do the same.
     pub fn link_up(&mut self, now: Instant, peer: PeerId, key: PublicKey) {
         self.observe(now);
+        self.review_copies(now);
         self.forget_link(peer);
         if self.beat <= now {
             self.beat = now + HEARTBEAT;
@@ -102,6 +103,7 @@ impl Gossip {
             self.drop_late_pulls(now);
             self.retry_unconfirmed();
         }
+        self.poll_fetches(now);
         self.due = None;
         self.needs_flush = true;
         self.settle(now);
@@ -115,7 +117,7 @@ impl Gossip {
         let announced = self.links.values().filter_map(|link| Some(link.announces_at(now)?.max(next_flush)));
         let timers = links.chain(announced).chain(self.members.timeout()).chain(self.sign_at).chain(pulled);
         let quiet = self.recovery_deadline.filter(|until| *until > now);
-        let timers = timers.chain(quiet);
+        let timers = timers.chain(quiet).chain(self.extensions.due);
         let next = timers.min();
         next.into_iter().for_each(|at| self.arm(at.max(now)));
     }

@@ -23,6 +23,7 @@ impl Gossip {
             return false;
         };
         self.members.forget(number);
+        self.follow_anchor(peer, peer);
         self.routes = None;
         self.emit_changed(&stores, peer);
         true

@@ -8,6 +8,7 @@ use std::time::Instant;
 use meshwork_wire::PeerId;
 
 use crate::event::{Event, ReceiveError};
+use crate::extension::messages::TOPIC;
 use crate::frames::{Frame, Message};
 use crate::gossip::Gossip;
 use crate::limits::{EARLY_MESSAGE_TIMEOUT, HOP_LIMIT, MAX_EARLY, MAX_EARLY_PAYLOAD, MAX_INBOX, MAX_PAYLOAD};
@@ -95,6 +96,9 @@ impl Gossip {
     }
 
     fn deliver(&mut self, from: PeerId, topic: u16, payload: Vec<u8>) {
+        if topic == TOPIC && self.reads_extensions() {
+            return self.on_transfer(from, &payload).unwrap_or_else(|error| self.count(&error));
+        }
         if self.inbox >= MAX_INBOX {
             self.counters.inbox_full += 1;
             return;

@@ -41,6 +41,15 @@ impl From<LimitExceeded> for InvalidState {
     }
 }
 
+/// The limits of a block, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Bounds {
+    pub(crate) key: usize,
+    pub(crate) size: usize,
+}
+
+const BASE: Bounds = Bounds { key: MAX_KEY, size: MAX_ORIGIN };
+
 /// New values by entry name. `None` deletes the entry.
 pub(crate) type Changes = BTreeMap<Name, Option<Vec<u8>>>;
 
@@ -104,12 +113,23 @@ impl<'a> Iterator for Entries<'a> {
 }
 
 impl Block {
-    /// Parses and validates untrusted bytes.
+    /// The caller is responsible for the order and the limits.
+    pub(crate) fn from_sorted<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> Self {
+        let mut builder = BlockBuilder { bytes: Vec::new(), size: 0 };
+        entries.for_each(|entry| builder.push(&entry));
+        Self { bytes: builder.bytes.into(), size: builder.size }
+    }
+
+    /// Parses and validates an untrusted base map.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, InvalidState> {
+        Self::parse_bounded(bytes, BASE)
+    }
+
+    pub(crate) fn parse_bounded(bytes: &[u8], bounds: Bounds) -> Result<Self, InvalidState> {
         let (mut entries, mut size, mut last) = (Entries(bytes), 0, None);
         for entry in entries.by_ref() {
             let place = (entry.store, entry.key);
-            if entry.key.len() > MAX_KEY || entry.value.len() > MAX_VALUE {
+            if entry.key.len() > bounds.key || entry.value.len() > MAX_VALUE {
                 return Err(InvalidState::LimitExceeded);
             }
             if last.replace(place).is_some_and(|last| last >= place) {
@@ -119,7 +139,7 @@ impl Block {
         }
         match size {
             _ if !entries.0.is_empty() => Err(InvalidState::Root),
-            MAX_ORIGIN.. if size > MAX_ORIGIN => Err(InvalidState::LimitExceeded),
+            _ if size > bounds.size => Err(InvalidState::LimitExceeded),
             _ => Ok(Self { bytes: bytes.into(), size }),
         }
     }
@@ -155,10 +175,38 @@ impl Block {
         if self.bytes.is_empty() { EMPTY } else { sha256(&[LABEL, &self.bytes]) }
     }
 
-    /// Returns a copy with `changes` applied.
+    /// Returns the current value of each name.
+    pub(crate) fn values_of(&self, names: impl IntoIterator<Item = Name>) -> Changes {
+        let mut values: Changes = names.into_iter().map(|name| (name, None)).collect();
+        let mut entries = self.entries().peekable();
+        for (name, value) in &mut values {
+            while entries.next_if(|entry| entry.precedes(name)).is_some() {}
+            *value = entries.next_if(|entry| entry.is(name)).map(|entry| entry.value.to_vec());
+        }
+        values
+    }
+
+    /// Returns the names whose values differ in two blocks.
+    pub(crate) fn changed_names(&self, other: &Self) -> Vec<Name> {
+        let mut names = Vec::new();
+        let mut sides = [self, other].map(|block| block.entries().peekable());
+        while let Some((store, key)) =
+            sides.iter_mut().filter_map(|side| side.peek().map(|it| (it.store, it.key))).min()
+        {
+            let [ours, theirs] = sides.each_mut().map(|side| side.next_if(|it| (it.store, it.key) == (store, key)));
+            names.extend((ours != theirs).then(|| Name { store, key: key.to_vec() }));
+        }
+        names
+    }
+
+    /// Returns a copy of a base map with `changes` applied.
     pub(crate) fn with(&self, changes: &Changes) -> Result<Self, LimitExceeded> {
+        self.with_bounded(changes, BASE)
+    }
+
+    pub(crate) fn with_bounded(&self, changes: &Changes, bounds: Bounds) -> Result<Self, LimitExceeded> {
         let too_long = |(name, value): (&Name, &Option<Vec<u8>>)| {
-            value.as_ref().is_some_and(|value| name.key.len() > MAX_KEY || value.len() > MAX_VALUE)
+            value.as_ref().is_some_and(|value| name.key.len() > bounds.key || value.len() > MAX_VALUE)
         };
         if changes.iter().any(too_long) {
             return Err(LimitExceeded::Entry);
@@ -175,7 +223,7 @@ impl Block {
             }
         }
         changes.for_each(|change| merged.change(change));
-        if merged.size > MAX_ORIGIN {
+        if merged.size > bounds.size {
             return Err(LimitExceeded::Origin);
         }
         Ok(Self { bytes: merged.bytes.into(), size: merged.size })

@@ -70,13 +70,15 @@ impl Gossip {
         self.sign_at = None;
         self.superseded = self.superseded.filter(|version| version.incarnation >= incarnation);
         self.recovery_deadline = None;
-        self.publish(Version { incarnation, sequence: 1, root: self.members.draft.root() });
+        self.publish(incarnation, 1);
         self.settle(now);
     }
 
-    /// Signs the draft. `version` must contain the draft's root hash.
-    pub(crate) fn publish(&mut self, version: Version) {
-        let replica = Replica::new(Manifest::sign(&self.identity, version), self.members.draft.clone());
+    /// Signs the draft.
+    pub(crate) fn publish(&mut self, incarnation: Incarnation, sequence: u64) {
+        let block = self.base_to_publish(incarnation, sequence);
+        let version = Version { incarnation, sequence, root: block.root() };
+        let replica = Replica::new(Manifest::sign(&self.identity, version), block);
         let replica = self.pool.keep(replica);
         self.signed_states.note(version.short_version());
         self.members.install(SELF, replica);
@@ -137,13 +139,14 @@ impl Gossip {
     }
 
     /// Stores the latest state that another process signed with this node's key.
-    pub(crate) fn store_recovered(&mut self, replica: Arc<Replica>) {
+    pub(crate) fn store_recovered(&mut self, from: PeerId, replica: Arc<Replica>) {
         let is_later = self.former.as_ref().is_none_or(|former| replica.version() > former.version());
         if is_later && self.is_foreign(replica.short_version()) {
-            let incarnation = replica.incarnation();
             self.satisfied(self.id, replica.short_version());
             self.former = Some(replica);
-            self.emit(Event::Recovered { incarnation });
+            if self.follow_anchor(self.id, from) {
+                self.emit_recovered();
+            }
         }
     }
 }

@@ -14,9 +14,10 @@ use meshwork_wire::record::{Links, Store};
 use meshwork_wire::{PeerId, frame};
 
 use crate::event::PublishError;
-use crate::frames::{Delta, Entry, Name, ShortVersion, Version};
+use crate::extension::rows;
+use crate::frames::{Delta, Entry, Name, ShortVersion};
 use crate::gossip::Gossip;
-use crate::limits::{LINK_SIGN_INTERVAL, MAX_BATCH, MAX_KEY, MAX_VALUE, SIGN_INTERVAL};
+use crate::limits::{LINK_SIGN_INTERVAL, MAX_BATCH, MAX_KEY, MAX_SPLIT_VALUE, MAX_VALUE, SIGN_INTERVAL};
 use crate::membership::SELF;
 use crate::store::block::{Block, Changes, LimitExceeded, cost};
 use crate::store::replica::{claims_link, peer_in};
@@ -39,6 +40,9 @@ impl Gossip {
         delay: Duration,
     ) -> Result<(), PublishError> {
         self.observe(now);
+        if self.own_rows::<S>().is_some() {
+            return Ok(self.change_extensible::<S>(now, name::<S>(key), Some(value)).map(drop)?);
+        }
         let (name, value) = (name::<S>(key), frame::encode(value));
         if self.members.draft.value(&name) == Some(&value) {
             return Ok(());
@@ -57,6 +61,9 @@ impl Gossip {
     pub(crate) fn remove_within<S: Store>(&mut self, now: Instant, key: &S::Key, delay: Duration) -> bool {
         self.observe(now);
         let name = name::<S>(key);
+        if self.own_rows::<S>().is_some() {
+            return self.change_extensible::<S>(now, name, None) == Ok(true);
+        }
         let there = self.members.draft.value(&name).is_some();
         let size = cost(&name.key, &[]);
         there && self.change(now, name, None, size, delay).is_ok()
@@ -65,16 +72,22 @@ impl Gossip {
     /// Returns the value that `origin` published under `key`.
     #[must_use]
     pub fn get<S: Store>(&self, origin: PeerId, key: &S::Key) -> Option<S::Value> {
-        let value = self.members.block(self.members.find(origin)?)?.value(&name::<S>(key))?;
-        self.decoded(frame::decode(value, MAX_VALUE).ok())
+        let name = name::<S>(key);
+        let value = if let Some(rows) = self.own_rows::<S>().filter(|_| origin == self.id) {
+            rows.value(&name)?
+        } else if let Some(extension) = self.extension_for::<S>(origin) {
+            return self.decoded(rows::read::<S>(extension, Some(&name.key)).next()?).map(|(_, value)| value);
+        } else {
+            self.members.block(self.members.find(origin)?)?.value(&name)?
+        };
+        self.decoded(frame::decode(value, MAX_SPLIT_VALUE).ok())
     }
 
     /// Returns a store's entries from all origins, including this node, sorted by origin. Undecodable entries are
     /// skipped and counted.
     pub fn entries<S: Store>(&self) -> impl Iterator<Item = (PeerId, S::Key, S::Value)> {
-        self.members
-            .blocks()
-            .flat_map(|(origin, block)| self.read::<S>(block).map(move |(key, value)| (origin, key, value)))
+        let origins = self.members.blocks().map(|(origin, _)| origin);
+        origins.flat_map(|origin| self.entries_of::<S>(origin).map(move |(key, value)| (origin, key, value)))
     }
 
     /// Returns the size of the local entries, as counted towards [`MAX_ORIGIN`](crate::limits::MAX_ORIGIN).
@@ -85,25 +98,31 @@ impl Gossip {
 
     /// Returns this node's entries in a store.
     pub fn own<S: Store>(&self) -> impl Iterator<Item = (S::Key, S::Value)> {
-        self.read::<S>(&self.members.draft)
+        self.entries_of::<S>(self.id)
     }
 
     /// Returns a store's entries in the recovered state that superseded the local one.
     pub fn former<S: Store>(&self) -> impl Iterator<Item = (S::Key, S::Value)> {
-        self.former.iter().flat_map(|replica| self.read::<S>(&replica.block))
+        self.former.iter().flat_map(|replica| self.read::<S>(self.id, &replica.block))
     }
 
     /// Returns the entries of `origin` in a store.
     pub fn entries_of<S: Store>(&self, origin: PeerId) -> impl Iterator<Item = (S::Key, S::Value)> {
-        let block = self.members.find(origin).and_then(|number| self.members.block(number));
-        block.into_iter().flat_map(|block| self.read::<S>(block))
+        let own = self.own_rows::<S>().filter(|_| origin == self.id);
+        let base = self.members.find(origin).and_then(|number| self.members.block(number)).filter(|_| own.is_none());
+        let own = own.into_iter().flat_map(|rows| rows.of_store(S::ID)).filter_map(decode::<S>);
+        own.chain(base.into_iter().flat_map(move |base| self.read::<S>(origin, base)))
     }
 
-    fn read<S: Store>(&self, block: &Block) -> impl Iterator<Item = (S::Key, S::Value)> {
-        block.of_store(S::ID).filter_map(|(key, value)| {
-            let entry = frame::decode(key, MAX_KEY).ok().zip(frame::decode(value, MAX_VALUE).ok());
-            self.decoded(entry)
-        })
+    /// Reads a store from an origin's extension, or from its base map if there is none.
+    fn read<S: Store>(&self, origin: PeerId, base: &Block) -> impl Iterator<Item = (S::Key, S::Value)> {
+        let mut extended = self.extension_for::<S>(origin).map(|block| rows::read::<S>(block, None));
+        let mut base = base.of_store(S::ID);
+        let entries = std::iter::from_fn(move || match &mut extended {
+            Some(extended) => extended.next(),
+            None => base.next().map(decode::<S>),
+        });
+        entries.filter_map(|entry| self.decoded(entry))
     }
 
     fn decoded<T>(&self, value: Option<T>) -> Option<T> {
@@ -114,7 +133,7 @@ impl Gossip {
     }
 
     /// Updates the draft. Pending changes are signed first if the delta would outgrow a frame.
-    fn change(
+    pub(crate) fn change(
         &mut self,
         now: Instant,
         name: Name,
@@ -128,19 +147,24 @@ impl Gossip {
         let draft = self.members.draft.with(&Changes::from([(name.clone(), value)]))?;
         let before = std::mem::replace(&mut self.members.draft, draft);
         let links_changed = name.store == Links::ID;
-        self.unsigned.insert(name);
         self.unsigned_size += size;
-        self.urgent |= delay.is_zero();
-        let between = if links_changed { LINK_SIGN_INTERVAL } else { SIGN_INTERVAL }.max(self.backoff());
-        let due = self.signed.map_or(now, |signed| now.max(signed + between)).max(now + delay);
-        self.sign_at = Some(self.sign_at.map_or(due, |at| at.min(due)));
-        self.arm(due);
+        self.schedule_signing(now, name, if links_changed { LINK_SIGN_INTERVAL } else { SIGN_INTERVAL }, delay);
         if links_changed {
             self.routes = None;
             self.members.links_changed(SELF, &before);
             self.settle(now);
         }
         Ok(())
+    }
+
+    /// Has a changed entry signed no sooner than `interval` after the last signature, and `delay` from now.
+    pub(crate) fn schedule_signing(&mut self, now: Instant, name: Name, interval: Duration, delay: Duration) {
+        self.unsigned.insert(name);
+        self.urgent |= delay.is_zero();
+        let interval = interval.max(self.backoff());
+        let due = self.signed.map_or(now, |signed| now.max(signed + interval)).max(now + delay);
+        self.sign_at = Some(self.sign_at.map_or(due, |at| at.min(due)));
+        self.arm(due);
     }
 
     /// Expedites a delayed local link change when another member loses its link to the same peer. The local link may be
@@ -174,21 +198,29 @@ impl Gossip {
         }
         self.signed = Some(now);
         self.unsigned_size = 0;
-        let names = std::mem::take(&mut self.unsigned);
-        let before = self.own_replica().short_version();
+        let mut names = std::mem::take(&mut self.unsigned);
+        let (before, previous) = (self.own_replica().short_version(), self.own_replica().block.clone());
         let ShortVersion { incarnation, sequence: from, .. } = before;
-        self.publish(Version { incarnation, sequence: from + 1, root: self.members.draft.root() });
+        self.publish(incarnation, from + 1);
+        let block = &self.own_replica().block;
+        if self.is_extended() {
+            names.extend(previous.changed_names(block));
+        }
         let (mut upserts, mut removals) = (Vec::new(), Vec::new());
-        for name in names {
-            match self.members.draft.value(&name).map(<[u8]>::to_vec) {
+        for (name, value) in block.values_of(names) {
+            match value {
                 Some(value) => upserts.push(Entry { name, value }),
                 None => removals.push(name),
             }
         }
         let manifest = self.own_replica().manifest;
         let low_priority = !std::mem::take(&mut self.urgent);
-        let delta = Delta { manifest, from, upserts, removals };
-        self.note_change(SELF, Some(before), low_priority, frame::encode(&delta).into());
+        let delta = frame::encode(&Delta { manifest, from, upserts, removals });
+        // All copies of an extension can change at once. An empty chain makes neighbours pull a snapshot instead.
+        match delta.len() > MAX_BATCH + MAX_VALUE {
+            true => drop(self.fresh.insert(SELF, Vec::new())),
+            false => self.note_change(SELF, Some(before), low_priority, delta.into()),
+        }
     }
 }
 
@@ -201,11 +233,15 @@ impl From<LimitExceeded> for PublishError {
     }
 }
 
+fn decode<S: Store>((key, value): (&[u8], &[u8])) -> Option<(S::Key, S::Value)> {
+    frame::decode(key, MAX_KEY).ok().zip(frame::decode(value, MAX_SPLIT_VALUE).ok())
+}
+
 /// Returns the peer that a link entry refers to.
 fn linked_peer(name: &Name) -> Option<PeerId> {
     (name.store == Links::ID).then(|| peer_in(&name.key))?
 }
 
-fn name<S: Store>(key: &S::Key) -> Name {
+pub(crate) fn name<S: Store>(key: &S::Key) -> Name {
     Name { store: S::ID, key: frame::encode(key) }
 }

@@ -8,7 +8,7 @@ use meshwork_wire::record::{LinkRecord, Links, Peers, Store};
 use meshwork_wire::{Incarnation, PeerId, frame};
 
 use crate::frames::{Delta, Manifest, ShortVersion, Summary, Version};
-use crate::hash::{EMPTY, ShortHash, sha256, short_hash};
+use crate::hash::{ShortHash, sha256, short_hash};
 use crate::limits::{HUB_DEGREE, MAX_VALUE};
 use crate::store::block::{Block, Changes, InvalidState};
 
@@ -102,11 +102,6 @@ pub(crate) fn claims_link(block: &Block, peer: PeerId) -> bool {
 pub(crate) fn peer_in(key: &[u8]) -> Option<PeerId> {
     let (format, id) = key.split_first()?;
     id.try_into().ok().filter(|_| *format == frame::FORMAT).map(PeerId)
-}
-
-/// Returns the initial, empty version of an incarnation.
-pub(crate) const fn empty_version(incarnation: Incarnation) -> Version {
-    Version { incarnation, sequence: 0, root: EMPTY }
 }
 
 /// A cache of verified replicas shared by the nodes in one process, so that a simulation stores and verifies each only

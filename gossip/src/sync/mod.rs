@@ -128,6 +128,7 @@ impl Gossip {
             self.members.links_changed(number, &before);
         }
         self.emit_changed(&stores, origin);
+        self.follow_anchor(origin, from);
         let mut informed = self.satisfied(origin, short_version);
         informed.merge(served);
         self.links.get(&from).into_iter().for_each(|link| informed.insert(link.slot));

@@ -238,6 +238,7 @@ impl Gossip {
     /// Removes a closed or replaced link and reassigns its pulls.
     pub(crate) fn forget_link(&mut self, peer: PeerId) {
         let Some(slot) = self.links.get(&peer).map(|link| link.slot) else { return };
+        self.fail_fetches_from(peer);
         let pulled: Vec<PeerId> =
             self.pulls.keys().filter(|(_, from)| *from == peer).map(|(origin, _)| *origin).collect();
         for origin in pulled {

@@ -115,7 +115,7 @@ impl Gossip {
         })?;
         if origin == self.id {
             self.on_own_manifest(from, &replica.manifest)?;
-            self.store_recovered(replica);
+            self.store_recovered(from, replica);
         } else {
             self.counters.snapshots += 1;
             self.install(now, from, origin, replica, &LinkSet::default(), false);
