@@ -119,7 +119,8 @@ pub(crate) fn node(now: Instant, number: u8, flags: &[&str], secrets: Secrets) -
         node_uid: String::new(),
     };
     let gossip = Gossip::new(identity(number), Incarnation(1), now);
-    let mut mesh = Mesh::new(Arc::new(config), gossip, Trust::new(secrets, BTreeMap::new()), EventLog::new(now, &[]));
+    let mut mesh =
+        Mesh::new(now, Arc::new(config), gossip, Trust::new(secrets, BTreeMap::new()), EventLog::new(now, &[]));
     mesh.publish_record(now, &record);
     mesh
 }

@@ -1,5 +1,7 @@
 //! Maps networks to address pools. Hosts derive the same pool from the same name, which makes their networks one.
 
+use std::collections::BTreeSet;
+
 use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest, PoolState};
@@ -7,6 +9,9 @@ use meshwork_api::model::{Ipam, Pool, PoolRemoval, PoolRequest, PoolState};
 use crate::driver::Driver;
 use crate::error::{Error, Result};
 use crate::state::{DEFAULT_POOL_PREFIX, Network};
+
+/// The most pools that `meshd` allows in a mesh.
+const MAX_POOLS: usize = 1024;
 
 /// Checks that a pool can have this subnet.
 pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
@@ -30,10 +35,13 @@ pub(crate) fn check_subnet(mesh: &Client, subnet: Ipv4Net) -> Result<()> {
 /// Checks a network that is being created against the existing pools. Docker reveals its name only afterwards, so without the
 /// `pool` option, any default pool may be its own unless another network of this host has it.
 pub(crate) fn check_new(driver: &Driver, network: &Network) -> Result<()> {
-    if let Some(name) = &network.pool
-        && let Some(pool) = driver.mesh.pools().ok().as_ref().and_then(|pools| pools.active(name))
-    {
-        return check_settings(network, pool);
+    if let Ok(pools) = driver.mesh.pools() {
+        if let Some(pool) = network.pool.as_ref().and_then(|name| pools.active(name)) {
+            return check_settings(network, pool);
+        }
+        let active = pools.pools.iter().filter(|pool| pool.state == PoolState::Active).map(|pool| pool.name.as_str());
+        let own = driver.store.read(|state| state.networks.values().map(Network::pool_name).collect());
+        check_room(network, &active.collect(), &own)?;
     }
     let Some(subnet) = network.subnet else { return Ok(()) };
     let Some(Pool { name, .. }) = overlapping(&driver.mesh, subnet)? else { return Ok(()) };
@@ -44,6 +52,18 @@ pub(crate) fn check_new(driver: &Driver, network: &Network) -> Result<()> {
     }
     Err(Error::Invalid(format!(
         "the subnet {subnet} belongs to the pool {name}; use that pool with --opt pool={name}, or choose another subnet"
+    )))
+}
+
+/// Refuses a network that needs a new pool in a full mesh. One that may be joining another host's network is let through.
+fn check_room(network: &Network, active: &BTreeSet<&str>, own: &BTreeSet<String>) -> Result<()> {
+    let may_join =
+        |name: &&str| network.pool.is_none() && name.starts_with(DEFAULT_POOL_PREFIX) && !own.contains(*name);
+    if active.len() < MAX_POOLS || active.iter().any(may_join) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "the mesh has {MAX_POOLS} pools, which is the limit; remove a network, or share a pool with --opt pool=NAME"
     )))
 }
 
@@ -85,5 +105,23 @@ pub(crate) fn remove_if_unused(mesh: &Client, name: &str) -> Result<bool> {
         }
         Err(error) => Err(error.into()),
         Ok(()) => Ok(true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_mesh_refuses_a_network_unless_another_host_may_have_it() {
+        let mut own: BTreeSet<String> = (0..MAX_POOLS).map(|number| format!("{DEFAULT_POOL_PREFIX}{number}")).collect();
+        let names = own.clone();
+        let (mut active, unnamed) = (names.iter().map(String::as_str).collect(), Network::default());
+        let named = Network { pool: Some("new".to_owned()), ..Network::default() };
+        assert!(check_room(&unnamed, &active, &own).is_err());
+        own.pop_first();
+        assert!(check_room(&unnamed, &active, &own).is_ok() && check_room(&named, &active, &own).is_err());
+        active.pop_first();
+        assert!(check_room(&named, &active, &own).is_ok());
     }
 }

@@ -14,6 +14,9 @@ use crate::ring::prefix::{prefix_at, span};
 use crate::transfer::request::{Goal, Requester};
 use crate::view::View;
 
+/// The pools that an error message lists.
+const MAX_NAMED_POOLS: usize = 16;
+
 /// Rejects a request for a new lease that waiting cannot satisfy.
 pub(super) fn check_new(view: &View<'_>, requester: &Requester, request: &LeaseRequest) -> Result<(), LeaseError> {
     let pool = requested_pool(view, request)?;
@@ -99,7 +102,10 @@ fn claims_orphan(view: &View<'_>, request: &LeaseRequest, address: IpAddr) -> bo
 fn requested_pool(view: &View<'_>, request: &LeaseRequest) -> Result<Option<Ipv4Net>, LeaseError> {
     let Some(pool) = &request.pool else { return Ok(None) };
     view.space.pools().get(pool).map(Some).ok_or_else(|| {
-        let known: Vec<&str> = view.space.pools().iter().map(|(name, _)| name).collect();
+        let mut known: Vec<&str> = view.space.pools().iter().map(|(name, _)| name).collect();
+        if known.len() > MAX_NAMED_POOLS {
+            known.splice(MAX_NAMED_POOLS.., ["and more"]);
+        }
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         LeaseError::UnknownPool { pool: pool.clone(), known }
     })

@@ -1,19 +1,24 @@
 //! Named prefixes of the IPv4 range that are reserved for requests that name them.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
 use crate::ring::prefix::{size, span};
 
 /// Limit on pools, each of which has its own section of the free list.
-const MAX_POOLS: usize = 64;
+const MAX_POOLS: usize = 1024;
 
 const MAX_NAME_LEN: usize = 63;
 
 /// Named, disjoint prefixes that do not cover the whole range.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pools(BTreeMap<String, Ipv4Net>);
+pub struct Pools {
+    by_name: BTreeMap<String, Ipv4Net>,
+    by_start: BTreeMap<Ipv4Addr, (String, Ipv4Net)>,
+    addresses: u64,
+}
 
 /// An invalid pool configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,53 +69,63 @@ impl Pools {
     /// # Errors
     /// [`PoolError`] for the first invalid pool.
     pub fn new(range: Ipv4Net, given: impl IntoIterator<Item = (String, Ipv4Net)>) -> Result<Self, PoolError> {
-        let mut pools: BTreeMap<String, Ipv4Net> = BTreeMap::new();
-        for (name, prefix) in given {
-            let letters = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"-_.".contains(&letter));
-            if name.is_empty() || name.len() > MAX_NAME_LEN || !letters {
-                return Err(PoolError::Name(name));
-            }
-            if prefix.trunc() != prefix {
-                return Err(PoolError::HostBits { name, prefix });
-            }
-            if !range.contains(&prefix) {
-                return Err(PoolError::Outside { name, prefix, range });
-            }
-            let overlaps = |(_, other): &(&String, &Ipv4Net)| other.contains(&prefix) || prefix.contains(*other);
-            if pools.contains_key(&name) {
-                return Err(PoolError::Twice(name));
-            }
-            if let Some((other, _)) = pools.iter().find(overlaps) {
-                return Err(PoolError::Overlap { one: other.clone(), other: name });
-            }
-            pools.insert(name, prefix);
+        let (mut pools, mut given) = (Self::default(), given.into_iter());
+        match given.try_for_each(|(name, prefix)| pools.insert(range, name, prefix)) {
+            Err(PoolError::TooMany(count)) => Err(PoolError::TooMany(count + given.count())),
+            outcome => outcome.map(|()| pools),
         }
-        match pools.len() {
-            count if count > MAX_POOLS => Err(PoolError::TooMany(count)),
-            _ if pools.values().map(|prefix| size(*prefix)).sum::<u64>() >= size(range) => {
-                Err(PoolError::NothingLeft(range))
-            }
-            _ => Ok(Self(pools)),
+    }
+
+    /// Adds a pool.
+    ///
+    /// # Errors
+    /// [`PoolError`] if it is invalid or conflicts with the others, which stay as they were.
+    pub fn insert(&mut self, range: Ipv4Net, name: String, prefix: Ipv4Net) -> Result<(), PoolError> {
+        let letters = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"-_.".contains(&letter));
+        if name.is_empty() || name.len() > MAX_NAME_LEN || !letters {
+            Err(PoolError::Name(name))
+        } else if prefix.trunc() != prefix {
+            Err(PoolError::HostBits { name, prefix })
+        } else if !range.contains(&prefix) {
+            Err(PoolError::Outside { name, prefix, range })
+        } else if self.by_name.contains_key(&name) {
+            Err(PoolError::Twice(name))
+        } else if let Some(one) = self.overlapping(prefix) {
+            Err(PoolError::Overlap { one: one.to_owned(), other: name })
+        } else if self.by_name.len() >= MAX_POOLS {
+            Err(PoolError::TooMany(MAX_POOLS + 1))
+        } else if self.addresses + size(prefix) >= size(range) {
+            Err(PoolError::NothingLeft(range))
+        } else {
+            self.addresses += size(prefix);
+            self.by_start.insert(prefix.network(), (name.clone(), prefix));
+            self.by_name.insert(name, prefix);
+            Ok(())
         }
     }
 
     /// The pools' names and prefixes.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Ipv4Net)> {
-        self.0.iter().map(|(name, prefix)| (name.as_str(), *prefix))
+        self.by_name.iter().map(|(name, prefix)| (name.as_str(), *prefix))
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<Ipv4Net> {
-        self.0.get(name).copied()
+        self.by_name.get(name).copied()
     }
 
     /// The pool of an address.
-    pub(crate) fn of(&self, address: std::net::Ipv4Addr) -> Option<&str> {
-        self.iter().find(|(_, prefix)| prefix.contains(&address)).map(|(name, _)| name)
+    pub(crate) fn of(&self, address: Ipv4Addr) -> Option<&str> {
+        self.overlapping(address.into())
+    }
+
+    fn overlapping(&self, prefix: Ipv4Net) -> Option<&str> {
+        let (_, (name, last)) = self.by_start.range(..=prefix.broadcast()).next_back()?;
+        (last.broadcast() >= prefix.network()).then_some(name)
     }
 
     /// First and last address of each.
     pub(crate) fn spans(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.0.values().map(|prefix| span(*prefix))
+        self.by_name.values().map(|prefix| span(*prefix))
     }
 }
 

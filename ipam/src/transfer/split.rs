@@ -37,6 +37,7 @@ pub(super) fn block_for_request(view: &View<'_>, from: PeerId, request: &BlockRe
             let is_split = |block: &FreeBlock| block.parent.prefix_len() > view.config.max_prefix_len();
             claimed_block(view, within.addr()).filter(is_split).or_else(|| block_within(view, within, wanted_len))
         }
+        Some(within) if is_fragmented(view) && block_around(view, within).is_some() => block_around(view, within),
         // Ordinary blocks come first, so that an older release can still join.
         Some(within) if view.allows_small_blocks() => block_within(view, within, wanted_len)
             .filter(|block| overlap(block.prefix, within) && is_usable(view, block))
@@ -112,6 +113,11 @@ fn small_block_within(view: &View<'_>, pool: Ipv4Net) -> Option<FreeBlock> {
         return Some(block);
     }
     Some(FreeBlock { prefix: prefix_at(span(block.prefix).1, block.prefix.prefix_len() + 1).trunc(), ..block })
+}
+
+/// The largest free block that contains a whole pool. Cutting each of many pools out of it would fill the ownership record.
+fn block_around(view: &View<'_>, pool: Ipv4Net) -> Option<FreeBlock> {
+    free_blocks(view, Scope::ALL, Usage::Freed).into_iter().find(|block| block.prefix.contains(&pool))
 }
 
 fn is_fragmented(view: &View<'_>) -> bool {

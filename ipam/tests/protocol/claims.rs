@@ -172,3 +172,25 @@ fn beside_an_older_member_small_blocks_and_withheld_addresses_go_only_to_upgrade
     assert!(blocked.reason.contains("older release"), "{blocked:?}");
     assert_eq!(withheld(&mesh), before);
 }
+
+#[test]
+fn a_thousand_pools_serve_leases_on_different_nodes() {
+    for (nodes, used) in [(2_usize, 256), (3, 384), (10, 1024)] {
+        let (mut mesh, range) = (mesh(nodes as u8, nodes), "10.32.0.0/12".parse::<ipnet::Ipv4Net>().unwrap());
+        let mut prefixes = Vec::from_iter(range.subnets(24).unwrap());
+        prefixes.sort_by_key(|prefix| u64::from(prefix.addr().to_bits()).pow(2) % 1_000_003);
+        let named = prefixes.iter().take(1024).enumerate().map(|(number, prefix)| (number.to_string(), *prefix));
+        let pools = Pools::new(range, named).unwrap();
+        mesh.nodes.iter_mut().for_each(|node| node.ipam.keep_apart(pools.clone()));
+        for (number, prefix) in prefixes.iter().enumerate().take(used) {
+            let request =
+                LeaseRequest { sandbox: number.to_string(), pool: Some(number.to_string()), ..LeaseRequest::default() };
+            let leased = mesh.ask(number % nodes, request);
+            assert!(
+                leased.as_ref().is_ok_and(|address| prefix.contains(address)),
+                "pool {number}, {nodes} nodes: {leased:?}"
+            );
+        }
+        (0..nodes).for_each(|node| assert!(mesh.lease(node, "ordinary").is_ok()));
+    }
+}

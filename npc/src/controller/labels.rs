@@ -9,10 +9,13 @@ use meshwork_wire::labels::{LabelKeys, LabelRecord};
 use super::{LinkedPod, State};
 
 /// Above a node's publication limit, and below the daemon's request size limit.
-const MAX_BYTES: usize = 64 * 1024;
+const MAX_BYTES: usize = 7 << 19;
 
 /// Per-pod overhead in addition to its labels.
-const POD_BYTES: usize = 128;
+const POD_BYTES: usize = 144;
+
+/// The JSON punctuation of one label.
+const LABEL_BYTES: usize = 6;
 
 /// The keys that local policies need, and the local labels that other clusters request. Skips pods that the API server has not
 /// reported yet.
@@ -36,6 +39,6 @@ fn answer(world: &World, pod: &LinkedPod, asked: &LabelKeys) -> Option<LabelReco
 }
 
 fn size(labels: &LabelRecord) -> usize {
-    let of = |labels: &Labels| labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+    let of = |labels: &Labels| labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_BYTES).sum::<usize>();
     POD_BYTES + of(&labels.pod) + of(&labels.namespace)
 }

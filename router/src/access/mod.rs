@@ -31,6 +31,7 @@ use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::membership::bindings::BoundRanges;
 use crate::membership::{Access, Confinement, Guarded, Mesh};
 use crate::paths::native::NativeRecords;
+use crate::policy::labels::Controllers;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::Callers;
 use crate::rpc::message::RpcNonces;
@@ -90,6 +91,7 @@ stores! {
     Services: Member;
     LabelRequests: Member;
     PodLabels: Member;
+    Controllers: Member;
     Groups: Member;
 
     // Routes. Subnets are routed only as `--accept-route` allows.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use meshwork_api::connectivity::TEST_NAMESPACE;
+use meshwork_api::fault::code;
 use meshwork_api::model::{Done, FloatingLeaseRequest, Lease, LeaseName, LeaseRequest};
 use meshwork_ipam::{self as ipam, Claim, LeaseError};
 use meshwork_sys::netlink::Netlink;
@@ -16,6 +18,7 @@ use super::errors::{ApiError, Body, Reply};
 use super::{Services, floating};
 use crate::datapath::kernel::held_by_pods;
 use crate::floating::Declaration;
+use crate::ipam::pods::entry_size;
 use crate::node::host_interface;
 use crate::tasks::sandboxes;
 
@@ -56,6 +59,12 @@ async fn lease_and_declare(
     if let Some(IpAddr::V4(address)) = request.address {
         services.node.check_not_floating(address).await??;
     }
+    services.node.check_room(declaration.key.clone(), entry_size(&declaration.key, &request.pod)).await?.map_err(
+        |full| {
+            let remedy = "run the pod on another node, or use fewer labels";
+            ApiError::new(StatusCode::CONFLICT, code::GOSSIP_QUOTA_FULL.name, full.to_string(), remedy)
+        },
+    )?;
     floating::reserve(services, declaration).await?;
     let is_new = services.allocator.view().leases.get(&declaration.key).is_none();
     let lease = create_lease(services, request, ipv6).await?;

@@ -96,7 +96,9 @@ impl From<PoolError> for ApiError {
             PoolError::Invalid(_) | PoolError::PrefixLength { .. } => (StatusCode::BAD_REQUEST, "bad_request"),
             PoolError::Exists(_) => (StatusCode::CONFLICT, "pool_exists"),
             PoolError::Overlap { .. } | PoolError::Leased { .. } => (StatusCode::CONFLICT, "pool_overlap"),
-            PoolError::NoRoom { .. } | PoolError::TooMany(_) => (StatusCode::CONFLICT, "pool_limit"),
+            PoolError::NoRoom { .. } | PoolError::TooMany(_) | PoolError::OlderPeer(_) => {
+                (StatusCode::CONFLICT, "pool_limit")
+            }
             PoolError::Unknown(_) => (StatusCode::NOT_FOUND, "unknown_pool"),
             PoolError::Flag(_) => (StatusCode::CONFLICT, "pool_is_flag"),
             PoolError::InUse { .. } => (StatusCode::CONFLICT, "pool_in_use"),

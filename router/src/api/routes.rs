@@ -28,8 +28,8 @@ use crate::config::Target;
 use crate::store::Update;
 use crate::support::listener::{ListenerState, Pausable, closed};
 
-/// Largest request body: a pod with all the labels that Kubernetes allows.
-const BODY_LIMIT: usize = 256 * 1024;
+/// Largest request body: the exports or the requested labels of a node that is at its quota.
+const BODY_LIMIT: usize = 4 << 20;
 
 /// The longest timeout that a client may request, as in `meshctl`.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);

@@ -29,6 +29,9 @@ use crate::observe::events::history::Since;
 /// Enough for the policy controller, a DNS server and operators.
 const MAX_READERS: usize = 32;
 
+/// Every change repeats all pods of its node, so a burst on a large node is coalesced to this rate.
+const POD_BYTES_PER_MILLISECOND: usize = 4096;
+
 /// How often a new stream checks whether a starting node has synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -100,24 +103,36 @@ pub(super) async fn mesh_pods(
         sleep(SYNC_POLL_INTERVAL).await;
     }
     let (nodes, watcher) = services.node.watch_node_pods().await?;
-    let mut first: Vec<MeshPodsChange> = nodes.into_iter().map(MeshPodsChange::Node).collect();
+    let mut first: Vec<MeshPodsChange> = nodes.into_iter().map(for_controller).collect();
     first.push(MeshPodsChange::Synced);
-    let stream = unfold((Some(first), watcher, services.node, slot), |(first, mut watcher, node, slot)| async move {
+    let state = (Some(first), Duration::ZERO, watcher, services.node, slot);
+    let stream = unfold(state, |(first, pause, mut watcher, node, slot)| async move {
         let changes = match first {
             Some(first) => first,
             None => {
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
                 let changed = watcher.next().await?;
                 // Reads the current state, so a slow reader misses only outdated changes.
                 let nodes = match changed {
                     Since::Entries(peers) => node.node_pods(BTreeSet::from_iter(peers)).await,
                     Since::Missed(_) => node.all_node_pods().await,
                 };
-                nodes.ok()?.into_iter().map(MeshPodsChange::Node).collect()
+                nodes.ok()?.into_iter().map(for_controller).collect()
             }
         };
-        Some((Ok::<_, Infallible>(written(&changes)), (None, watcher, node, slot)))
+        let lines = written(&changes);
+        let pause = Duration::from_millis((lines.len() / changes.len().max(1) / POD_BYTES_PER_MILLISECOND) as u64);
+        Some((Ok::<_, Infallible>(lines), (None, pause, watcher, node, slot)))
     });
     Ok(([(header::CONTENT_TYPE, LINES)], Body::from_stream(stream)).into_response())
+}
+
+/// A pod whose labels have yet to arrive is left out, or a selector for a missing label would admit it.
+fn for_controller(mut node: meshwork_api::policy::NodePods) -> MeshPodsChange {
+    node.pods.retain(|pod| !pod.pod.labels.contains_key(crate::ipam::pods::LABELS_WITHHELD));
+    MeshPodsChange::Node(node)
 }
 
 /// Whether `?watch` is present and not false.

@@ -93,7 +93,7 @@ impl StaticRecords {
             Some(NameOwner::Pod(node, pod)) if *node == mesh.me() => leases.get(pod).is_none(),
             // An unreachable node may return with the pod, and a new one has not sent its pods yet.
             Some(NameOwner::Pod(node, pod)) => {
-                mesh.is_alive(*node) && gossip.latest(*node).is_some() && gossip.get::<Pods>(*node, pod).is_none()
+                mesh.is_alive(*node) && gossip.is_current(*node) && gossip.get::<Pods>(*node, pod).is_none()
             }
             // A node may get its address back. The record is not served until then.
             Some(NameOwner::Node(_)) | None => false,

@@ -37,7 +37,6 @@ use self::table::Assignment;
 use crate::datapath::pods::{LocalPods, host_interface};
 use crate::ipam::allocator::Allocator;
 use crate::ipam::owners::Owners;
-use crate::ipam::publisher::POD_QUOTA;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 
 /// The longest time until a node notices that a pod has taken an address.
@@ -230,7 +229,7 @@ impl Floating {
         self.published.retain(|address, _| entries.contains_key(address));
         for (address, entry) in entries {
             // Like pods, new entries leave the end of the gossip limit to the ring.
-            let has_room = mesh.gossip().own_bytes() <= POD_QUOTA;
+            let has_room = mesh.gossip().own_bytes() <= record::GROWTH_LIMIT;
             let is_new = self.published.get(&address).is_none_or(|old| entry.extends(old));
             if (has_room || !is_new) && mesh.put::<FloatingEntries>(now, &address, &entry).is_ok() {
                 self.published.insert(address, entry);

@@ -28,6 +28,9 @@ pub(super) const MAX_TEXT: usize = 512;
 /// The most gossip bytes that a node spends on reservations, since other nodes decide their number and size.
 pub(super) const MAX_RESERVED_BYTES: usize = MAX_ORIGIN / 16 * 5;
 
+/// Entries are added up to this size of the node's base map. The rest is reserved for the ring and the node's record.
+pub(super) const GROWTH_LIMIT: usize = MAX_ORIGIN / 4 * 3;
+
 /// The least that a reservation is charged, which keeps their number within [`MAX_ENTRIES`].
 const MIN_RESERVATION_BYTES: usize = 56;
 

@@ -126,7 +126,8 @@ impl AllocatorFeed {
             self.synced.retain(|peer| !send(Input::PeerSynced(*peer)));
         }
         self.recovered.take_if(|incarnation| {
-            let (parts, pods) = (gossip.former::<Ring>().collect(), gossip.former::<Pods>().collect());
+            let (parts, mut pods) = (gossip.former::<Ring>().collect(), Vec::from_iter(gossip.former::<Pods>()));
+            pods.iter_mut().for_each(|(_, pod)| drop(pod.labels.remove(super::pods::LABELS_WITHHELD)));
             let deed = gossip.former::<WitnessSets>().next().map(|((), record)| record).unwrap_or_default();
             recover(*incarnation, Input::Former { parts, pods, deed })
         });

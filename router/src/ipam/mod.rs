@@ -14,6 +14,7 @@ pub(crate) mod feed;
 pub(crate) mod holders;
 pub(crate) mod own_address;
 pub(crate) mod owners;
+pub(crate) mod pods;
 pub(crate) mod publisher;
 pub(crate) mod quarantine;
 pub(crate) mod report;

@@ -17,6 +17,9 @@ use crate::observe::{age, counted};
 /// How long the record of a reachable peer may take to arrive.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a change of a reachable peer's pods may take to arrive.
+const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum peers whose range conflicts are reported.
 const MAX_CONFLICTS: usize = 4;
 
@@ -27,6 +30,8 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
     faults.extend(conflicts.take(MAX_CONFLICTS));
     faults.extend(target_in_pod_range(mesh));
     faults.extend(unreadable_record(now, mesh));
+    faults.extend(stalled_extension(mesh));
+    faults.extend(uncopied_entries(mesh));
     faults.extend(unrouted_range(mesh));
     if mesh.trust().is_own_cluster_revoked() {
         let cluster = &mesh.config().cluster;
@@ -45,6 +50,23 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
     faults.extend(missing_secret(mesh));
     faults.extend(isolation(now, mesh));
     faults
+}
+
+/// A restricted cluster could cause this at will, so its nodes do not count.
+fn stalled_extension(mesh: &Mesh) -> Option<Fault> {
+    let peer = mesh.gossip().stalled_extensions(EXTENSION_TIMEOUT).find(|peer| mesh.is_trusted(*peer))?;
+    let cause = format!("cannot fetch the current pods, names and exports of {}", mesh.label(peer));
+    Some(Fault::new(code::GOSSIP_STALLED, cause))
+}
+
+fn uncopied_entries(mesh: &Mesh) -> Option<Fault> {
+    let count = Some(mesh.gossip().uncopied_entries()).filter(|count| *count > 0)?;
+    let peer = mesh.older_peers().find(|peer| mesh.is_alive(*peer) && mesh.is_trusted(*peer))?;
+    let cause = format!(
+        "{} runs an older release that reads 64 KB per node, so it misses {count} of this node's pods, names and exports",
+        mesh.label(peer)
+    );
+    Some(Fault::new(code::PEER_INCOMPATIBLE, cause).with_remedy("upgrade it, or move pods to other nodes"))
 }
 
 /// Any member can claim this, so it is shown only while the node is isolated.

@@ -60,7 +60,8 @@ pub(crate) struct Mesh {
 
 /// Inputs. Only the event loop holds `&mut Mesh`.
 impl Mesh {
-    pub(crate) fn new(config: Arc<Config>, gossip: Gossip, trust: Trust, events: EventLog) -> Self {
+    pub(crate) fn new(now: Instant, config: Arc<Config>, mut gossip: Gossip, trust: Trust, events: EventLog) -> Self {
+        gossip.enable_extensions(now).expect("a new map has room for its first entry");
         let (unnamed, records, remembered, removals) = Default::default();
         let replica = Replica { config, gossip, records, remembered, trust };
         Self { replica, events, unnamed, removals, has_synced: false }
@@ -119,7 +120,14 @@ impl Mesh {
             None => self.replica.records.remove(&peer),
         };
         self.release_events(peer);
+        self.review_extension(peer);
         admission(&self.replica) != before
+    }
+
+    /// Keeps former members from taking memory, and from counting as readers of an older release.
+    fn review_extension(&mut self, peer: PeerId) {
+        let is_ignored = !self.is_active(peer);
+        self.replica.gossip.ignore_extension(peer, is_ignored);
     }
 
     /// Records the events of peers whose record is overdue.
@@ -196,6 +204,7 @@ impl Mesh {
     /// Determines which peers are removed. Returns those that were removed or have returned since the last call.
     pub(crate) fn update_removed(&mut self) -> Vec<PeerId> {
         let changed = self.removals.update(&self.replica);
+        changed.iter().for_each(|peer| self.review_extension(*peer));
         for (peer, by) in changed.iter().filter_map(|peer| Some((*peer, self.removals.remover(*peer)?))) {
             let reason = format!("{} took over its address blocks", self.label(by));
             self.peer_event(peer, EventKind::MemberRemoved { peer, by }, &reason);
@@ -284,7 +293,12 @@ impl Mesh {
     /// Whether there are live peers, and the state of each has arrived.
     pub(crate) fn is_synced(&self) -> bool {
         let mut alive = self.replica.gossip.members().filter(|member| member.state == MemberState::Alive).peekable();
-        self.has_synced && alive.peek().is_some() && alive.all(|member| self.replica.gossip.latest(member.id).is_some())
+        self.has_synced && alive.peek().is_some() && alive.all(|member| self.replica.gossip.is_loaded(member.id))
+    }
+
+    /// The members that may return and run a release without gossip extensions.
+    pub(crate) fn older_peers(&self) -> impl Iterator<Item = PeerId> {
+        self.replica.gossip.older_peers().iter().copied()
     }
 
     /// A peer's state in the API.

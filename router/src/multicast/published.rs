@@ -11,7 +11,6 @@ use meshwork_api::quota::fair_order;
 use meshwork_multicast::Interest;
 use meshwork_wire::record::GroupRecord;
 
-use crate::ipam::publisher::room_of_store;
 use crate::membership::Mesh;
 
 /// How long a leave is delayed. Streams must stop within a second.
@@ -20,6 +19,9 @@ const LEAVE_DELAY: Duration = Duration::from_millis(300);
 const QUOTA: usize = 8 << 10;
 /// What remains of it on a node whose other entries are at their limits.
 const MIN_QUOTA: usize = 1 << 10;
+
+/// Groups grow up to this size of the node's base map, which leaves room for the ring.
+const GROWTH_LIMIT: usize = meshwork_gossip::limits::MAX_ORIGIN / 16 * 15;
 /// Bytes per group and per listed source.
 const GROUP: usize = 24;
 const SOURCE: usize = 17;
@@ -40,7 +42,8 @@ impl Published {
 
     /// The bytes that the groups may take.
     pub(super) fn room(&self, mesh: &Mesh) -> usize {
-        room_of_store(mesh, self.groups.values().map(cost).sum(), MIN_QUOTA..=QUOTA)
+        let used: usize = self.groups.values().map(cost).sum();
+        (used + GROWTH_LIMIT.saturating_sub(mesh.gossip().own_bytes())).clamp(MIN_QUOTA, QUOTA)
     }
 
     /// Returns the entries to publish, with `None` for those to withdraw.

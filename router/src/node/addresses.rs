@@ -13,7 +13,7 @@ use crate::ipam::ephemeral::EphemeralNodes;
 use crate::ipam::feed::AllocatorFeed;
 use crate::ipam::own_address::OwnAddress;
 use crate::ipam::owners::Owners;
-use crate::ipam::publisher::Publisher;
+use crate::ipam::pods::PodPublisher;
 use crate::ipam::quarantine::Quarantine;
 use crate::ipam::small_blocks::SmallBlocks;
 use crate::ipam::{report, small_blocks};
@@ -23,7 +23,7 @@ pub(super) struct Addresses {
     pub(super) feed: AllocatorFeed,
     pub(super) small_blocks: SmallBlocks,
     pub(super) ephemeral: EphemeralNodes,
-    pub(super) publisher: Publisher,
+    pub(super) pods: PodPublisher,
     pub(super) retries: RetryLimiter,
     pub(super) group_commit: GroupCommit,
     pub(super) owners: Owners,
@@ -39,7 +39,7 @@ impl Addresses {
             feed: AllocatorFeed::default(),
             small_blocks: SmallBlocks::new(now, &mut mesh.writer()),
             ephemeral: EphemeralNodes::new(now, &mut mesh.writer(), settings.ephemeral_timeout_s, restored),
-            publisher: Publisher::default(),
+            pods: PodPublisher::default(),
             retries: RetryLimiter::default(),
             group_commit: GroupCommit::default(),
             owners,
@@ -50,6 +50,6 @@ impl Addresses {
 
     pub(super) fn faults(&self, mesh: &Mesh, view: &View, summary: &IpamSummary) -> impl Iterator<Item = Fault> {
         let of_ring = report::faults(mesh, view).into_iter().chain(small_blocks::fault(mesh, view));
-        of_ring.chain(self.own.faults(summary)).chain(self.publisher.fault())
+        of_ring.chain(self.own.faults(summary)).chain(self.pods.fault())
     }
 }

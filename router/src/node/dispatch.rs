@@ -36,6 +36,7 @@ use crate::paths::probe_socket::Frame;
 use crate::paths::vxlan_peers;
 use crate::peering::duplicates::{Cause, IDENTITY_TOPIC};
 use crate::peering::manager;
+use crate::policy::labels::Controllers;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::RPC_TOPIC;
 use crate::store::Update;
@@ -174,6 +175,7 @@ impl Node {
                 self.labels.peer_changed(&self.mesh, origin);
                 self.notify_policy(origin);
             }
+            Controllers::ID => self.addresses.pods.review(now, &mut self.mesh.writer()),
             PodLabels::ID => self.notify_policy(origin),
             Services::ID => self.registry.exports_changed(now, &self.mesh, origin),
             _ => {}
@@ -211,6 +213,7 @@ impl Node {
         self.io.keyring_peers_changed.insert(peer);
         self.floating.peer_changed(&self.mesh, peer);
         self.dirty.overlay |= self.pools.peer_changed(&self.mesh, peer);
+        self.addresses.pods.review(now, &mut self.mesh.writer());
         self.pods_changed(peer);
         self.labels.peer_changed(&self.mesh, peer);
         self.registry.node_changed(now, peer);
@@ -323,16 +326,10 @@ impl Node {
             }
             self.addresses.group_commit.sent(now, self.mesh.me(), message, backoff);
         }
-        match self.addresses.publisher.apply(now, &mut self.mesh.writer(), effect) {
+        match publisher::Publisher::apply(now, &mut self.mesh.writer(), effect) {
             // Gossip reports only the changes of other nodes.
             Some(publisher::Output::RemovalsChanged) => self.store_changed(now, Removals::ID, self.mesh.me()),
-            Some(publisher::Output::PodsChanged) => {
-                let view = self.io.allocator.view();
-                // Labels give way to pods when the quota is full.
-                while !self.addresses.publisher.publish_pods(now, &mut self.mesh.writer(), &view.leases)
-                    && self.labels.withdraw(now, &mut self.mesh.writer())
-                {}
-            }
+            Some(publisher::Output::Pod(key, pod)) => self.addresses.pods.set(now, &mut self.mesh.writer(), key, pod),
             Some(publisher::Output::Elect(proposal)) => {
                 let RingStart::Elect(program) = self.mesh.config().ring_start.clone() else { return };
                 let allocator = self.io.allocator.clone();

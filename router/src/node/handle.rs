@@ -35,6 +35,7 @@ use crate::datapath::kernel::driver::KernelError;
 use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::ipam::owners::{OwnPrefixes, prefixes_of};
+use crate::ipam::pods::QuotaFull;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
@@ -168,6 +169,7 @@ impl NodeHandle {
             node.mesh.config().overlay_ranges().iter().any(|range| range.contains(&address));
         fn floating_addresses() -> model::FloatingAddresses =
             node.floating.report(Context::new(&node.mesh, &node.addresses.owners, &node.io.allocator.view()));
+        fn check_room(key: PodKey, size: usize) -> Result<(), QuotaFull> = node.addresses.pods.check_room(&key, size);
         fn check_not_floating(address: Ipv4Addr) -> Result<(), FloatingError> =
             node.floating.check_fixed(&node.mesh, address);
         fn begin_floating(new: Declaration) -> Result<(), FloatingError> =

@@ -155,7 +155,7 @@ impl Node {
         events.record_start(&config.nickname, run.incarnation, predecessor.incarnation);
         let gossip = Gossip::new(Arc::clone(&identity), run.incarnation, now);
         let trust = Trust::new(parts.secrets, restored.revocations.clone());
-        let mut mesh = Mesh::new(Arc::clone(&config), gossip, trust, events.clone());
+        let mut mesh = Mesh::new(now, Arc::clone(&config), gossip, trust, events.clone());
         mesh.confine_clusters(settings.cluster_ranges.clone(), restored.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
 

@@ -164,6 +164,7 @@ impl Node {
             if self.labels.update(now, &mut self.mesh.writer(), &view.leases, self.io.policy.is_registered()) {
                 self.notify_policy(self.mesh.me());
             }
+            self.addresses.pods.review(now, &mut self.mesh.writer());
             self.labels.charge(start, Instant::now());
         }
     }

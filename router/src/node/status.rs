@@ -126,7 +126,7 @@ impl Node {
 
     /// Objects beyond their namespace's share of a quota. They are not faults, or any tenant could make the node unhealthy.
     fn overflows(&self) -> Vec<Overflow> {
-        let of_pods = [self.addresses.publisher.overflows(), self.labels.overflows(), self.subscriptions.overflows()];
+        let of_pods = [self.labels.overflows(), self.subscriptions.overflows()];
         let of_tasks = self.health.reports().flat_map(|report| report.overflows.clone()).collect();
         let of_services = [self.exports.overflows(), self.registry.overflows(), of_tasks];
         let of_dns = self.io.dns.as_deref().map(meshwork_dns::Dns::overflows).unwrap_or_default();

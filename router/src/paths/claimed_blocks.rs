@@ -11,7 +11,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::record::{Encryption, Pods, Ring};
 
 use crate::datapath::prefixes::{intersection, subtract_all};
-use crate::ipam::publisher::POD_QUOTA;
+use crate::ipam::pods::RELEASED_QUOTA;
 use crate::ipam::small_blocks::MAX_BLOCKS_LOG2;
 use crate::membership::Mesh;
 
@@ -49,8 +49,9 @@ impl ClaimedBlocks {
             // A transfer of the ordinary minimum size needs all of these addresses to be free.
             let length = (record.ranges.v4.prefix_len() + MAX_BLOCKS_LOG2).min(32);
             let pods = Vec::from_iter(mesh.gossip().entries_of::<Pods>(peer));
-            // A node that is near its quota may run pods that it has not published.
-            if meshwork_wire::frame::encode(&pods).len() > POD_QUOTA / 2 {
+            // An older release that is near its quota may run pods that it has not published.
+            let is_older = mesh.gossip().older_peers().contains(&peer);
+            if !mesh.gossip().is_loaded(peer) || is_older && meshwork_wire::frame::length(&pods) > RELEASED_QUOTA / 2 {
                 return None;
             }
             let pods = pods.into_iter().flat_map(|(_, pod)| pod.addresses);

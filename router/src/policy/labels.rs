@@ -5,29 +5,39 @@
 //! so a key is listed after all pod entries have it and unlisted before the first one loses it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use meshwork_api::fault::{Fault, code};
 use meshwork_api::model::API_VERSION;
 use meshwork_api::policy::{KnownLabels, LabelExchange, NodeLabels, SharedLabels};
 use meshwork_api::quota::{Overflow, divide};
-use meshwork_gossip::limits::MAX_ORIGIN;
+use meshwork_gossip::limits::MAX_STORE;
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest, LabelRequests, PodLabels};
-use meshwork_wire::record::PodKey;
+use meshwork_wire::record::{PodKey, Store, StoreId};
 
-use crate::ipam::publisher::{entry_size, room_of_store};
+use crate::ipam::pods::entry_size;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 use crate::support::throttle::Throttle;
 
-/// Labels are published up to this size of the node's entries. Pods get more, because an unpublished pod is unknown.
-const LABEL_QUOTA: usize = MAX_ORIGIN / 8 * 5;
+/// Bytes of requested labels that namespaces share: 20 long ones for each of 1,000 pods.
+const LABEL_QUOTA: usize = MAX_STORE / 4 * 3;
 
-/// What labels get even then, so that one namespace's pods cannot leave nothing for another's labels.
-const MIN_LABEL_BYTES: RangeInclusive<usize> = 2 << 10..=6 << 10;
+/// Published by the nodes that have a policy controller. Older releases relay it unread.
+pub(crate) struct Controllers;
+
+impl Store for Controllers {
+    const ID: StoreId = StoreId(49);
+    const NAME: &'static str = "policy controllers";
+    type Key = ();
+    type Value = ();
+}
+
+impl OwnedStore for Controllers {
+    type Writer = Labels;
+}
 
 pub(crate) struct Labels {
     /// The latest input from the local policy controller.
@@ -92,6 +102,11 @@ impl Labels {
         leases: &Leases,
         has_controller: bool,
     ) -> bool {
+        if !has_controller {
+            mesh.remove::<Controllers>(now, &());
+        } else if let Err(error) = mesh.put::<Controllers>(now, &(), &()) {
+            tracing::error!(%error, "failed to announce the policy controller");
+        }
         let mut changed = false;
         if std::mem::take(&mut self.requests_dirty) {
             let before = std::mem::take(&mut self.requested);
@@ -122,9 +137,7 @@ impl Labels {
         for pod in gone.collect::<Vec<_>>() {
             mesh.remove::<PodLabels>(now, &pod);
         }
-        let used = published_bytes(mesh);
-        let rest = (LABEL_QUOTA + used).saturating_sub(mesh.gossip().own_bytes());
-        let mut room = rest.max(room_of_store(mesh, used, MIN_LABEL_BYTES));
+        let mut room = LABEL_QUOTA;
         let answers = answers.iter().filter_map(|(key, labels)| Some((leases.get(key)?, labels)));
         let (granted, mut refused) = divide(&mut room, answers, |(lease, labels)| {
             (lease.pod.namespace.as_str(), entry_size(&lease.name, labels))
@@ -169,19 +182,6 @@ impl Labels {
         };
         let pods = leases.values().filter(|lease| !lease.is_node());
         pods.filter_map(|lease| Some((lease.name.clone(), answer(lease)?))).collect()
-    }
-
-    /// Withdraws the labels to make room for pods, unless they are at their minimum. Returns whether it did.
-    pub(crate) fn withdraw(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) -> bool {
-        if published_bytes(mesh) <= *MIN_LABEL_BYTES.end() {
-            return false;
-        }
-        let pods: Vec<PodKey> = mesh.gossip().own::<PodLabels>().map(|(pod, _)| pod).collect();
-        for pod in &pods {
-            mesh.remove::<PodLabels>(now, pod);
-        }
-        self.pods_dirty = true;
-        true
     }
 
     pub(super) fn requested(&self) -> &LabelKeys {
@@ -230,10 +230,6 @@ pub(crate) fn report(mesh: &Mesh) -> SharedLabels {
     SharedLabels { api: API_VERSION, nodes: nodes.collect() }
 }
 
-fn published_bytes(mesh: &Mesh) -> usize {
-    mesh.gossip().own::<PodLabels>().map(|(pod, labels)| entry_size(&pod, &labels)).sum()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -261,20 +257,14 @@ mod tests {
         let asked = LabelKeys { pods: ["app".to_owned()].into(), ..LabelKeys::default() };
         net.publish::<LabelRequests>(peer, &(), &LabelRequest { asked, ..LabelRequest::default() });
         labels.peer_changed(&net.mesh, peer);
-        let pods = Vec::from_iter((100..=200).map(|number| {
+        let pods = Vec::from_iter((1..=250).map(|number| {
             let mut pod = lease(&number.to_string(), number);
-            pod.pod.namespace = if number == 200 { "shop" } else { "greedy" }.to_owned();
-            pod.pod.labels = [("app".into(), "x".repeat(500))].into();
+            pod.pod.namespace = if number == 250 { "shop" } else { "greedy" }.to_owned();
+            pod.pod.labels = [("app".into(), "x".repeat(15_000))].into();
             pod
         }));
-        // The pods' own entries take more than the quota of labels.
-        for pod in &pods[..90] {
-            net.mesh.gossip_mut().put::<meshwork_wire::record::Pods>(net.now, &pod.name, &pod.pod).unwrap();
-        }
-        assert!(net.mesh.gossip().own_bytes() > LABEL_QUOTA);
         labels.update(net.now, &mut net.mesh.writer(), &view(&Vec::from_iter(&pods)).leases, false);
-        assert!(!labels.withdraw(net.now, &mut net.mesh.writer()));
-        assert!(net.mesh.gossip().get::<PodLabels>(net.mesh.me(), &pods[100].name).is_some());
+        assert!(net.mesh.gossip().get::<PodLabels>(net.mesh.me(), &pods[249].name).is_some());
         let overflows = labels.overflows();
         assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "greedy"));
         assert_eq!(labels.fault(), None);

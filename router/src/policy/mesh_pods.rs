@@ -22,7 +22,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a node that just started has had time to learn the other nodes' pods.
 pub(crate) fn is_complete(mesh: &Mesh, uptime: Duration) -> bool {
-    let has_peers = || mesh.gossip().members().any(|member| member.state == MemberState::Alive);
+    let alive = || mesh.gossip().members().filter(|member| member.state == MemberState::Alive);
+    let has_peers = || alive().next().is_some() && alive().all(|member| mesh.gossip().is_loaded(member.id));
     uptime >= SYNC_TIMEOUT || uptime >= FIRST_EXCHANGE && has_peers()
 }
 

@@ -13,10 +13,13 @@ use meshwork_wire::frame;
 use serde::{Deserialize, Serialize};
 
 /// Room for both sides of a partition to reach the limit on pools.
-pub(super) const MAX_DEFINITIONS: usize = 128;
+pub(super) const MAX_DEFINITIONS: usize = 2048;
 
 /// Removals that are remembered. A node that misses more than these can bring back a pool that it knew.
-pub(super) const MAX_TOMBSTONES: usize = 128;
+pub(super) const MAX_TOMBSTONES: usize = 1024;
+
+/// The removals that earlier releases remember.
+const RELEASED_TOMBSTONES: usize = 128;
 
 /// The highest revision that advances the clock for other definitions, so that one forged entry cannot exhaust their revisions.
 const MAX_CLOCK: u64 = u64::MAX / 2;
@@ -94,7 +97,7 @@ impl Catalog {
     /// Restores [`Self::encode`]. Definitions outside the range are dropped.
     pub(super) fn decode(range: Ipv4Net, bytes: &[u8]) -> Result<Self, frame::FrameError> {
         let mut catalog = Self::new(range);
-        catalog.merge(frame::decode::<Vec<(PoolId, Entry)>>(bytes, meshwork_gossip::limits::MAX_ORIGIN)?);
+        catalog.merge(frame::decode::<Vec<(PoolId, Entry)>>(bytes, meshwork_gossip::limits::MAX_STORE)?);
         Ok(catalog)
     }
 
@@ -133,7 +136,7 @@ impl Catalog {
         let latest = self.entries.values().map(|entry| entry.revision).max().unwrap_or_default();
         let own = self.entries.get(&id).map_or(0, |entry| entry.revision);
         self.entries.insert(id, Entry { revision: own.max(latest.min(MAX_CLOCK)).saturating_add(1), definition });
-        self.evict();
+        self.evict(MAX_TOMBSTONES);
     }
 
     /// Merges other nodes' entries and ignores invalid ones.
@@ -146,11 +149,18 @@ impl Catalog {
                 self.entries.insert(id, entry);
             }
         }
-        self.evict();
+        self.evict(MAX_TOMBSTONES);
+    }
+
+    /// Without the removals that an earlier release would discard, which would take the room of definitions in its 64 KB.
+    pub(super) fn for_older_release(&self) -> Self {
+        let mut catalog = self.clone();
+        catalog.evict(RELEASED_TOMBSTONES);
+        catalog
     }
 
     /// Keeps the oldest definitions and the newest tombstones.
-    fn evict(&mut self) {
+    fn evict(&mut self, max_tombstones: usize) {
         let keys = |removed: bool| {
             let entries = self.entries.iter().filter(|(_, entry)| entry.definition.is_none() == removed);
             entries.map(|(id, entry)| (entry.revision, *id)).collect::<Vec<_>>()
@@ -158,7 +168,7 @@ impl Catalog {
         let (mut definitions, mut tombstones) = (keys(false), keys(true));
         definitions.sort_unstable();
         tombstones.sort_unstable_by_key(|key| Reverse(*key));
-        for (_, id) in definitions.iter().skip(MAX_DEFINITIONS).chain(tombstones.iter().skip(MAX_TOMBSTONES)) {
+        for (_, id) in definitions.iter().skip(MAX_DEFINITIONS).chain(tombstones.iter().skip(max_tombstones)) {
             self.entries.remove(id);
         }
     }

@@ -21,7 +21,7 @@ pub(crate) struct Members {
     /// `None` stands for all of the node's blocks inside the pool, so that peers admit a new pod before they hear of it.
     ipv4: Option<Vec<Ipv4Addr>>,
     /// The host parts of addresses in the node's /112.
-    ipv6: Vec<u16>,
+    pub(super) ipv6: Vec<u16>,
     has_pods: bool,
 }
 

@@ -23,12 +23,12 @@ use meshwork_api::model::{self, API_VERSION, PoolRemoval, PoolRequest, PoolSourc
 use meshwork_ipam::Leases;
 use meshwork_tunnel::{MulticastIsolation, MulticastScope};
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{Store, StoreId};
+use meshwork_wire::record::{Layout, Store, StoreId, decode_item, encode_items};
 
 use self::catalog::{Catalog, Definition, Entry, PoolId};
 use self::members::{MAX_PUBLISHED, Members};
 pub(crate) use self::plan::PoolError;
-use self::plan::{Holders, Planner};
+use self::plan::{Holders, Planner, RELEASED_POOLS};
 use self::resolve::Resolution;
 use crate::config::Config;
 use crate::datapath::kernel::isolation::{IsolatedPool, Isolation};
@@ -48,6 +48,7 @@ impl Store for PoolDefinitions {
     const NAME: &'static str = "pools";
     type Key = PoolId;
     type Value = Entry;
+    const LAYOUT: Layout = Layout::SeparateItems;
 }
 
 /// The gossip store of each node's members of isolated pools. Older releases publish none, so their pods are never members.
@@ -58,6 +59,15 @@ impl Store for PoolMembers {
     const NAME: &'static str = "pool members";
     type Key = PoolId;
     type Value = Members;
+    const LAYOUT: Layout = Layout::SeparateItems;
+
+    fn take_items(members: &mut Members) -> Vec<Vec<u8>> {
+        encode_items(&mut members.ipv6)
+    }
+
+    fn add_item(members: &mut Members, item: &[u8]) -> Option<()> {
+        decode_item(&mut members.ipv6, item)
+    }
 }
 
 impl OwnedStore for PoolDefinitions {
@@ -93,6 +103,8 @@ pub(crate) struct Pools {
     published_members: BTreeMap<PoolId, Members>,
     /// Whether the gossip quota had no room for an entry.
     is_unpublished: bool,
+    /// The label of a member that serves only [`RELEASED_POOLS`].
+    older_member: Option<String>,
     isolation: Isolation,
     started: Instant,
     /// Whether this process has learned the members on all reachable peers.
@@ -121,6 +133,7 @@ impl Pools {
             published_catalog: BTreeMap::new(),
             published_members: BTreeMap::new(),
             is_unpublished: false,
+            older_member: None,
             isolation: Isolation::default(),
             started: now,
             has_synced: false,
@@ -135,7 +148,11 @@ impl Pools {
     pub(crate) fn peer_changed(&mut self, mesh: &Mesh, peer: PeerId) -> bool {
         let has_entries = mesh.gossip().entries_of::<PoolDefinitions>(peer).next().is_some()
             || mesh.gossip().entries_of::<PoolMembers>(peer).next().is_some();
-        peer != mesh.me() && (has_entries || self.remote.contains_key(&peer)) && self.changed_peers.insert(peer)
+        let has_other_releases =
+            !self.catalog.entries().is_empty() && self.older_member.is_some() != older_member(mesh).is_some();
+        peer != mesh.me()
+            && (has_entries || has_other_releases || self.remote.contains_key(&peer))
+            && self.changed_peers.insert(peer)
     }
 
     /// Whether any pool is isolated or has isolated pods on this node.
@@ -175,6 +192,8 @@ impl Pools {
         if merged != self.catalog {
             self.catalog = merged;
             self.catalog_changed(now, mesh);
+        } else if self.older_member.is_some() || older_member(mesh).is_some() {
+            self.publish(now, mesh);
         }
     }
 
@@ -204,6 +223,9 @@ impl Pools {
         let known = self.resolution.all.iter().find(|known| known.definition == definition);
         let source = if known.is_some_and(|known| known.is_flag) { PoolSource::Flag } else { PoolSource::Mesh };
         if known.is_none() {
+            if let Some(peer) = older_member(mesh).filter(|_| self.resolution.active().count() >= RELEASED_POOLS) {
+                return Err(PoolError::OlderPeer(mesh.label(peer)));
+            }
             self.catalog.insert(definition.clone());
             self.catalog_changed(now, mesh);
         }
@@ -244,10 +266,11 @@ impl Pools {
     fn catalog_changed(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) {
         let resolution = Resolution::new(mesh.config().range4, &mesh.config().pools, &self.catalog);
         let before = std::mem::replace(&mut self.resolution, resolution);
-        for pool in self.resolution.active().filter(|pool| before.active().all(|known| known != *pool)) {
+        let [before, after] = [&before, &self.resolution].map(|pools| BTreeSet::from_iter(pools.active()));
+        for pool in after.difference(&before) {
             tracing::info!(%pool, "pool is active");
         }
-        for pool in before.active().filter(|known| self.resolution.active().all(|pool| pool != *known)) {
+        for pool in before.difference(&after) {
             tracing::info!(%pool, "pool was removed or superseded");
         }
         self.is_unsaved = true;
@@ -257,7 +280,10 @@ impl Pools {
     fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>) {
         let members = self.local.iter().map(|pool| (definition_of(pool).id(), Members::of(pool))).collect();
         let has_members = publish::<PoolMembers>(now, mesh, &mut self.published_members, &members);
-        let has_catalog = publish::<PoolDefinitions>(now, mesh, &mut self.published_catalog, self.catalog.entries());
+        self.older_member = older_member(mesh).map(|peer| mesh.label(peer));
+        let reduced = self.older_member.as_ref().map(|_| self.catalog.for_older_release());
+        let entries = reduced.as_ref().unwrap_or(&self.catalog).entries();
+        let has_catalog = publish::<PoolDefinitions>(now, mesh, &mut self.published_catalog, entries);
         self.is_unpublished = !has_members || !has_catalog;
     }
 
@@ -351,7 +377,12 @@ impl Pools {
             Fault::new(code::GOSSIP_QUOTA_FULL, "cannot publish all pools: this node's gossip quota is full")
                 .with_remedy("remove unused pools or run fewer pods here")
         });
-        self.resolution.conflicts().chain(crowded).chain(unisolated).chain(unpublished).collect()
+        let unserved =
+            self.older_member.iter().filter(|_| self.resolution.active().count() > RELEASED_POOLS).map(|peer| {
+                let cause = format!("{peer} runs an older release, which serves only {RELEASED_POOLS} of the pools");
+                Fault::new(code::PEER_INCOMPATIBLE, cause).with_remedy("upgrade it")
+            });
+        self.resolution.conflicts().chain(unserved).chain(crowded).chain(unisolated).chain(unpublished).collect()
     }
 
     /// `GET /v1/pools`
@@ -377,6 +408,10 @@ impl Pools {
 fn shares_pools(mesh: &Mesh, peer: PeerId) -> bool {
     let has_range = mesh.record(peer).is_some_and(|record| record.ranges.v4 == mesh.config().range4);
     has_range && mesh.is_trusted(peer) && !mesh.is_gone(peer)
+}
+
+fn older_member(mesh: &Mesh) -> Option<PeerId> {
+    mesh.older_peers().find(|peer| shares_pools(mesh, *peer))
 }
 
 /// A dead node's entries stay in gossip, and could outlast the tombstones of its pools.

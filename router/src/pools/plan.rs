@@ -13,6 +13,9 @@ use crate::observe::counted;
 /// The most prefixes that are tried for a name.
 const MAX_CANDIDATES: u64 = 1 << 16;
 
+/// The pools that earlier releases serve. Given more, they would drop some that are in use.
+pub(super) const RELEASED_POOLS: usize = 64;
+
 /// Why a pool was not created or removed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PoolError {
@@ -30,6 +33,10 @@ pub(crate) enum PoolError {
     NoRoom { range: Ipv4Net, length: u8 },
     #[error("cannot create the pool: the mesh has {0} pools, which is the limit; remove one")]
     TooMany(usize),
+    #[error(
+        "cannot create the pool: {0} runs an older release, which serves {RELEASED_POOLS} pools; upgrade it, or remove a pool"
+    )]
+    OlderPeer(String),
     #[error("cannot remove the pool: there is no {0}; see `meshctl pool list`")]
     Unknown(String),
     #[error("cannot remove pool {0}: --ipam-pool defines it; remove that setting and restart meshd")]
@@ -82,18 +89,18 @@ impl Planner<'_> {
                 .find_map(|cidr| self.check_unused(define(cidr)).ok())
                 .ok_or(PoolError::NoRoom { range: self.range, length })?,
         };
-        match self.resolution.with(self.range, &definition) {
+        match self.resolution.table.pools.clone().insert(self.range, name.clone(), definition.cidr) {
             Err(meshwork_ipam::PoolError::TooMany(count)) => Err(PoolError::TooMany(count - 1)),
             Err(error) => Err(PoolError::Invalid(error)),
-            Ok(_) if self.catalog.definitions().count() >= MAX_DEFINITIONS => Err(PoolError::TooMany(MAX_DEFINITIONS)),
-            Ok(_) => Ok(definition),
+            Ok(()) if self.catalog.definitions().count() >= MAX_DEFINITIONS => Err(PoolError::TooMany(MAX_DEFINITIONS)),
+            Ok(()) => Ok(definition),
         }
     }
 
     fn prefix_length(&self, request: &PoolRequest) -> Result<u8, PoolError> {
         let shortest = self.range.prefix_len() + 1;
         match (request.prefix_length, request.cidr) {
-            (None, _) => Ok(default_prefix_length(self.range)),
+            (None, _) => Ok(default_prefix_length(self.range, self.resolution.all.len())),
             (Some(length), Some(cidr)) if length != cidr.prefix_len() => {
                 Err(PoolError::PrefixLength { length, reason: format!("contradicts {cidr}; give only one of them") })
             }
@@ -150,10 +157,12 @@ impl Planner<'_> {
     }
 }
 
-/// 4,096 addresses in the default range. Small ranges get room for 16 to 256 pools, of at least four addresses.
-fn default_prefix_length(range: Ipv4Net) -> u8 {
+/// 4,096 addresses in the default range. Small ranges get room for 16 to 256 pools, of at least four addresses. Once there
+/// are many pools, further ones get 256 addresses in the default range, so that half of it stays free at the limit.
+fn default_prefix_length(range: Ipv4Net, existing: usize) -> u8 {
     let length = range.prefix_len();
-    (length + 8).clamp(20, 24).max(length + 4).min(30)
+    let large = (length + 8).clamp(20, 24).max(length + 4).min(30);
+    if existing < RELEASED_POOLS { large } else { (length + 12).min(27).max(large) }
 }
 
 /// The prefixes of one length, starting at a hash of the name, so that nodes agree without coordination.

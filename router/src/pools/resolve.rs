@@ -1,5 +1,7 @@
 //! Chooses the definitions that serve leases. The result depends only on the set of definitions, not on their history. No I/O.
 
+use std::collections::BTreeMap;
+
 use ipnet::Ipv4Net;
 use meshwork_api::fault::{Fault, code};
 use meshwork_ipam::Pools;
@@ -41,30 +43,25 @@ impl Resolution {
             flags.iter().map(|flag| (flag, true)).chain(created.map(|created| (created, false))).collect();
         ranked
             .sort_by_key(|&(pool, is_flag)| (!pool.isolated, !is_flag, pool.cidr.prefix_len(), pool.cidr, &pool.name));
-        let mut resolution = Self::default();
+        let (mut resolution, mut names) = (Self::default(), BTreeMap::new());
         for (definition, is_flag) in ranked {
-            let conflict = resolution.activate(range, definition).err();
+            // A superseded definition still claims its name, or an unisolated one could take the place of an isolated one.
+            let conflict = match *names.entry(&definition.name).or_insert(definition) {
+                other if other != definition => Some(format!("the name is taken by {other}")),
+                _ => resolution.activate(range, definition).err(),
+            };
             resolution.all.push(Resolved { definition: definition.clone(), is_flag, conflict });
         }
         resolution
     }
 
     fn activate(&mut self, range: Ipv4Net, definition: &Definition) -> Result<(), String> {
-        // A superseded definition still claims its name, or an unisolated one could take the place of an isolated one.
-        if let Some(other) = self.all.iter().find(|other| other.definition.name == definition.name) {
-            return Err(format!("the name is taken by {}", other.definition));
+        if let Err(error) = self.table.pools.insert(range, definition.name.clone(), definition.cidr) {
+            let overlapping = self.active().find(|other| other.overlaps(definition.cidr));
+            return Err(overlapping.map_or_else(|| error.to_string(), |other| format!("it overlaps {other}")));
         }
-        if let Some(other) = self.active().find(|other| other.overlaps(definition.cidr)) {
-            return Err(format!("it overlaps {other}"));
-        }
-        self.table.pools = self.with(range, definition).map_err(|error| error.to_string())?;
         self.table.isolated.extend(definition.isolated.then(|| (definition.name.clone(), definition.cidr)));
         Ok(())
-    }
-
-    /// The active pools and one more.
-    pub(super) fn with(&self, range: Ipv4Net, added: &Definition) -> Result<Pools, meshwork_ipam::PoolError> {
-        Pools::new(range, self.active().chain([added]).map(|pool| (pool.name.clone(), pool.cidr)))
     }
 
     pub(super) fn active(&self) -> impl Iterator<Item = &Definition> {

@@ -112,17 +112,18 @@ proptest! {
 #[test]
 fn the_catalog_is_bounded_and_still_converges() {
     let mut nodes = vec![Catalog::new(RANGE); 3];
-    for (number, cidr) in RANGE.subnets(24).unwrap().take(450).enumerate() {
-        let pool = Definition { name: format!("p{number}"), cidr, isolated: false };
-        nodes[number % 3].insert(pool.clone());
-        if number % 2 == 0 {
-            nodes[number % 3].remove(&pool);
-        }
+    for (node, catalog) in nodes.iter_mut().enumerate() {
+        let entries = RANGE.subnets(26).unwrap().take(4400).zip(1_u64..).skip(node).step_by(3).map(|(cidr, number)| {
+            let pool = Definition { name: format!("p{number}"), cidr, isolated: false };
+            (pool.id(), (number, (number % 2 == 0).then_some(pool)))
+        });
+        *catalog = Catalog::decode(RANGE, &meshwork_wire::frame::encode(&Vec::from_iter(entries))).unwrap();
     }
     converge(&mut nodes);
     assert!(nodes.iter().all(|node| *node == nodes[0] && node.is_full()));
     assert_eq!(nodes[0].entries().len(), MAX_DEFINITIONS + MAX_TOMBSTONES);
-    assert_eq!(resolve(&nodes[0]).active().count(), 64);
+    assert_eq!(resolve(&nodes[0]).active().count(), 1024);
+    assert_eq!(nodes[0].for_older_release().entries().len(), MAX_DEFINITIONS + 128);
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn a_flag_beats_an_unisolated_pool_only() {
 #[test]
 fn derived_prefixes_suit_the_range_and_avoid_used_addresses() {
     for (range, length, room) in
-        [("10.32.0.0/12", 20, 64), ("10.32.0.0/16", 24, 64), ("10.32.0.0/24", 28, 15), ("10.32.0.0/28", 30, 3)]
+        [("10.32.0.0/12", 20, 1024), ("10.32.0.0/20", 24, 15), ("10.32.0.0/24", 28, 15), ("10.32.0.0/28", 30, 3)]
     {
         let (range, used) = (net(range), Ipv4Addr::new(10, 32, 0, 1));
         let holders = Holders { nodes: [(used, "the node itself".to_owned())].into(), ..Holders::default() };
@@ -193,7 +194,8 @@ fn derived_prefixes_suit_the_range_and_avoid_used_addresses() {
             (0..).map_while(|number| create(range, &mut catalog, &holders, &named(&format!("p{number}"))).ok());
         let created: Vec<Definition> = created.collect();
         assert_eq!(created.len(), room, "{range}");
-        assert!(created.iter().all(|pool| pool.cidr.prefix_len() == length && !pool.cidr.contains(&used)));
+        assert!(created.iter().all(|pool| !pool.cidr.contains(&used)));
+        assert_eq!(created.iter().take_while(|pool| pool.cidr.prefix_len() == length).count(), room.min(64));
         assert_eq!(
             create(range, &mut catalog, &holders, &named("p1")).as_ref(),
             Ok(&created[1]),

@@ -12,7 +12,6 @@ use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Service
 
 use super::{SERVICE_QUOTA, combined, is_label, published_size};
 use crate::ipam::allocator::View;
-use crate::ipam::publisher::room_of_store;
 use crate::membership::{OwnedStore, StoreWriter};
 
 /// The source of exports that an operator makes with `meshctl`.
@@ -21,8 +20,8 @@ pub const HOST: &str = "host";
 /// `mesh-cluster` and operators.
 const SOURCES: [&str; 2] = ["kubernetes", HOST];
 
-/// What remains of [`SERVICE_QUOTA`] on a node whose other entries are at their limits.
-const MIN_SERVICE_BYTES: usize = 2 << 10;
+/// A source's exports, published or not, are one row of the database, which earlier releases read up to this size.
+const MAX_STORED_BYTES: usize = 1 << 20;
 
 /// Why a service cannot be exported.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +86,9 @@ impl Exports {
         if let Some(name) = exports.iter().flat_map(|(key, _)| [&key.namespace, &key.name]).find(|name| !is_label(name))
         {
             return Err(ExportError::Name(name.clone()));
+        }
+        if let wanted @ MAX_STORED_BYTES.. = meshwork_wire::frame::length(exports) {
+            return Err(ExportError::TooMany { wanted });
         }
         let (held, endpoints) = (local_addresses(view), exports.iter().flat_map(|(_, record)| &record.endpoints));
         let foreign = endpoints.flat_map(|endpoint| &endpoint.addresses).find(|address| !held.contains(address));
@@ -160,16 +162,10 @@ impl Exports {
         let manual = self.by_source.get(HOST).into_iter().flatten().map(|(key, _)| key);
         let manual: BTreeSet<_> = manual.filter(|key| key.namespace != TEST_NAMESPACE).collect();
         let published = Vec::from_iter(mesh.gossip().own::<ServicesStore>());
-        let used = published.iter().map(|(key, record)| published_size(key, record)).sum();
-        let room = room_of_store(mesh, used, MIN_SERVICE_BYTES..=SERVICE_QUOTA);
-        let (wanted, excess) = fitting(combined.collect(), &manual, room);
+        let (wanted, excess) = fitting(combined.collect(), &manual, SERVICE_QUOTA);
         if excess.keys().any(|key| manual.contains(key)) {
             let wanted = wanted.iter().chain(&excess).map(|(key, record)| published_size(key, record)).sum();
-            return Err(if wanted > SERVICE_QUOTA {
-                ExportError::TooMany { wanted }
-            } else {
-                PublishError::Origin.into()
-            });
+            return Err(ExportError::TooMany { wanted });
         }
         let excess = excess.keys().filter(|key| key.namespace != TEST_NAMESPACE);
         let message = "not exported from a node, because its namespace has used up its share of the node's room for exports; \
@@ -224,11 +220,7 @@ fn with_local_endpoints(source: &str, exported: &[ExportedService], held: &BTree
 
 #[cfg(test)]
 mod tests {
-    use meshwork_gossip::limits::MAX_ORIGIN;
-    use meshwork_wire::record::Pods;
-
     use super::*;
-    use crate::ipam::publisher::POD_QUOTA;
     use crate::testing::{Fixture, lease, view};
 
     /// A service with one endpoint, at `10.32.0.<pod>` or else on the host.
@@ -253,7 +245,7 @@ mod tests {
         assert!(matches!(replace("other", &[]), Err(ExportError::Source(_))));
         assert!(matches!(replace(HOST, &[service("a.b", Some(2))]), Err(ExportError::Name(_))));
         assert!(matches!(replace(HOST, &[service("db", Some(3))]), Err(ExportError::NobodyThere(_))));
-        let many: Vec<_> = (0..1000).map(|number| service(&format!("web-{number}"), Some(2))).collect();
+        let many: Vec<_> = (0..6000).map(|number| service(&format!("{number:063}"), Some(2))).collect();
         assert!(matches!(replace(HOST, &many), Err(ExportError::TooMany { .. })));
         assert_eq!(exports.of(HOST), web);
         assert_eq!(published(mesh.gossip()), web);
@@ -266,7 +258,7 @@ mod tests {
         let (key, record) = service("web", Some(2));
         let web = (ServiceKey { namespace: "shop".to_owned(), ..key }, ServiceRecord { since_s: 9, ..record });
         let many: Vec<_> =
-            (0..1000).map(|number| service(&format!("a{number}"), Some(2))).chain([web.clone()]).collect();
+            (0..6000).map(|number| service(&format!("{number:063}"), Some(2))).chain([web.clone()]).collect();
         exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many).unwrap();
         assert!(published(mesh.gossip()).contains(&web));
         let overflows = exports.overflows();
@@ -276,27 +268,13 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_cannot_fill_the_nodes_entries_with_pods_and_exports_together() {
-        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
-        for number in 0..=u8::MAX {
-            let mut pod = lease(&number.to_string(), number);
-            pod.pod.name = "x".repeat(253);
-            if mesh.gossip().own_bytes() < POD_QUOTA {
-                mesh.gossip_mut().put::<Pods>(now, &pod.name, &pod.pod).unwrap();
-            }
-        }
-        let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
-        let (key, record) = service("web", Some(2));
-        let web = (ServiceKey { namespace: "shop".to_owned(), ..key }, record);
-        let many = (0..1000).map(|number| service(&format!("a{number}"), Some(2)));
-        let many = Vec::from_iter(many.chain([web.clone()]));
-        let mut replace = || {
-            exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many).unwrap();
-            published(mesh.gossip())
-        };
-        let first = replace();
-        assert!(first.contains(&web) && first.len() > 100 && replace() == first);
-        assert!(mesh.gossip().own_bytes() <= MAX_ORIGIN - 4096, "the ring keeps some room");
+    fn a_thousand_exports_with_long_names_reach_a_peer() {
+        let mut net = Fixture::new(&[]);
+        let (me, peer, view) = (net.mesh.me(), net.join(2, &[]), view(&[&lease("pod", 2)]));
+        let many = Vec::from_iter((0..1000).map(|number| service(&format!("{number:063}"), Some(2))));
+        Exports::new(BTreeMap::new()).replace(net.now, &mut net.mesh.writer(), &view, HOST, &many).unwrap();
+        net.run(2);
+        assert_eq!(crate::services::sanitize(net.peer(peer).gossip_mut().entries_of::<ServicesStore>(me)), many);
     }
 
     #[test]
@@ -342,10 +320,10 @@ mod tests {
         let (manual, served) = (exported(9999, 0), exported(9998, 1));
         let few: Vec<ExportedService> = (0..9).map(|number| exported(number, 0)).collect();
         assert!(fitting(few, &BTreeSet::new(), SERVICE_QUOTA).1.is_empty());
-        let many = (0..1000).map(|number| exported(number, 0)).chain([served.clone(), manual.clone()]);
+        let many = (10_000..25_000).map(|number| exported(number, 0)).chain([served.clone(), manual.clone()]);
         let (published, unpublished) = fitting(many.collect(), &BTreeSet::from([&manual.0]), SERVICE_QUOTA);
         assert!(published.contains_key(&manual.0) && published.contains_key(&served.0) && published.len() > 100);
-        assert_eq!(published.len() + unpublished.len(), 1002);
+        assert_eq!(published.len() + unpublished.len(), 15_002);
         let size: usize = published.iter().map(|(key, record)| published_size(key, record)).sum();
         assert!(size <= SERVICE_QUOTA, "peers accept all of it");
     }

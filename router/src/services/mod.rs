@@ -21,7 +21,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use meshwork_api::quota::{divide, fair_order};
 use meshwork_dns::zones::mesh::Reach;
-use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
+use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_SPLIT_VALUE};
 use meshwork_wire::service::{MAX_LABEL_LEN, ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
 use meshwork_wire::{PeerId, frame};
 
@@ -32,23 +32,23 @@ pub use crate::compat::services::*;
 /// More than the largest clusters export. The local cluster's services are kept first, then each namespace's oldest.
 pub const MAX_SERVICES: usize = 4096;
 
-/// Bytes of a node's gossip quota for services. About 150 fit, leaving room for pods and the ring.
-pub const SERVICE_QUOTA: usize = MAX_ORIGIN / 4;
+/// Bytes of a node's gossip quota for services. A thousand fit with long names and several ports and endpoints each.
+pub const SERVICE_QUOTA: usize = MAX_SPLIT_VALUE;
 
 /// Endpoints of one Service.
-const MAX_ENDPOINTS: usize = 256;
+const MAX_ENDPOINTS: usize = 16_384;
 
 /// Ports of one Service.
 const MAX_PORTS: usize = 64;
 
-/// Backends per port on one node; more would not balance better. Each node picks its own subset.
+/// Backends per port on a node whose NAT table is full. Each node then picks its own subset; otherwise it uses all.
 pub const MAX_BACKENDS: usize = 16;
 
 /// NAT entries on one node, over all VIPs and ports.
-const MAX_TRANSLATED: usize = 16 * MAX_SERVICES;
+const MAX_TRANSLATED: usize = 64 * MAX_SERVICES;
 
 /// NAT entries for one exporter: several times what a full node serves.
-const MAX_TRANSLATED_OF_MEMBER: usize = MAX_TRANSLATED / 16;
+const MAX_TRANSLATED_OF_MEMBER: usize = MAX_TRANSLATED / 8;
 
 /// Clusters that export one service.
 const MAX_CLUSTERS: usize = 64;
@@ -265,14 +265,31 @@ impl Directory {
 
     /// Also returns the services that lack backends because of the limits on NAT entries.
     fn frontends_with_excess(&self, cluster: &str, node: PeerId) -> (Frontends, BTreeSet<&ServiceKey>) {
+        // Balancing the largest services over fewer endpoints is better than leaving any service without one.
+        let limits =
+            std::iter::successors(Some(MAX_ENDPOINTS), |limit| Some(limit / 4).filter(|it| *it > MAX_BACKENDS));
+        let fits =
+            |limit: &usize| self.services.values().map(|it| it.max_entries(*limit)).sum::<usize>() <= MAX_TRANSLATED;
+        let attempt = |limit| (limit, self.frontends_within(cluster, node, limit));
+        let complete = limits.filter(fits).map(attempt).find(|(_, (_, excess))| excess.is_empty());
+        let (limit, (frontends, mut excess)) = complete.unwrap_or_else(|| attempt(MAX_BACKENDS));
+        let reduced =
+            self.services.iter().filter(|(_, service)| !service.is_headless && service.endpoints.len() > limit);
+        excess.extend(reduced.map(|(key, _)| key));
+        (frontends, excess)
+    }
+
+    /// The NAT table with up to `limit` backends per frontend, and the services that do not fit even so.
+    fn frontends_within(&self, cluster: &str, node: PeerId, limit: usize) -> (Frontends, BTreeSet<&ServiceKey>) {
         let (local, remote): (Vec<_>, Vec<_>) =
             self.services.iter().partition(|(_, service)| service.clusters.contains_key(cluster));
         let services = [local, remote].into_iter().flat_map(|services| {
-            fair_order(services, |(key, service)| (key.namespace.as_str(), service.max_entries()))
+            fair_order(services, |(key, service)| (key.namespace.as_str(), service.max_entries(limit)))
         });
         let (mut frontends, mut translated, mut excess) = (Frontends::default(), 0, BTreeSet::new());
         let mut of_members = BTreeMap::<PeerId, usize>::new();
-        let all = services.flat_map(|(key, service)| service.frontends(node).map(move |frontend| (key, frontend)));
+        let all =
+            services.flat_map(|(key, service)| service.frontends(node, limit).map(move |frontend| (key, frontend)));
         for (key, (frontend, mut answering)) in all {
             let wanted = answering.len();
             answering.retain(|(_, endpoint)| {
@@ -339,32 +356,39 @@ impl Service {
     }
 
     /// An upper bound on its NAT entries.
-    fn max_entries(&self) -> usize {
-        let addresses = self.addresses.len() + self.clusters.values().map(Vec::len).sum::<usize>();
-        addresses * self.ports.len() * self.endpoints.len().min(MAX_BACKENDS)
+    fn max_entries(&self, limit: usize) -> usize {
+        let backends = self.endpoints.len().min(limit) + self.endpoints.len().min(limit * self.clusters.len());
+        self.addresses.len() * self.ports.len() * backends
     }
 
     /// The frontends on a node, with their backends.
-    fn frontends(&self, node: PeerId) -> impl Iterator<Item = (Frontend, Vec<(SocketAddr, &Endpoint)>)> {
+    fn frontends(&self, node: PeerId, limit: usize) -> impl Iterator<Item = (Frontend, Vec<(SocketAddr, &Endpoint)>)> {
         let of_clusters = self.clusters.iter().map(|(cluster, addresses)| (Some(cluster.as_str()), addresses));
         let all = std::iter::once((None, &self.addresses)).chain(of_clusters);
         let all = all.flat_map(|(cluster, addresses)| addresses.iter().map(move |address| (cluster, *address)));
         all.flat_map(move |(cluster, address)| {
             self.ports.iter().enumerate().map(move |(index, port)| {
                 let frontend = Frontend { address, protocol: port.protocol, port: port.port };
-                (frontend, self.chosen(index, address.is_ipv4(), cluster, node))
+                (frontend, self.chosen(index, address.is_ipv4(), cluster, node, limit))
             })
         })
     }
 
     /// The distinct backends that one node uses for a port.
-    fn chosen(&self, port: usize, is_v4: bool, cluster: Option<&str>, node: PeerId) -> Vec<(SocketAddr, &Endpoint)> {
+    fn chosen(
+        &self,
+        port: usize,
+        is_v4: bool,
+        cluster: Option<&str>,
+        node: PeerId,
+        limit: usize,
+    ) -> Vec<(SocketAddr, &Endpoint)> {
         let answering = self.answering(port, is_v4, cluster);
         let answering = answering.filter_map(|(index, to)| Some((to, self.endpoints.get(index)?)));
         let mut chosen: Vec<_> = answering.collect::<BTreeMap<_, _>>().into_iter().collect();
-        if chosen.len() > MAX_BACKENDS {
+        if chosen.len() > limit {
             chosen.sort_by_cached_key(|(to, _)| rendezvous_hash(node, *to));
-            chosen.truncate(MAX_BACKENDS);
+            chosen.truncate(limit);
         }
         chosen
     }

@@ -108,7 +108,7 @@ fn one_namespace_takes_neither_all_services_nor_all_nat_entries() {
     let ports: Vec<ServicePort> = (1..=64).map(|number| port("", number)).collect();
     let served: Vec<u16> = (1..=64).collect();
     let endpoints: Vec<(u8, &[u16])> = (100..116).map(|last| (last, &served[..])).collect();
-    for (count, large) in [(MAX_SERVICES, record(0, Vec::new(), &[])), (4, record(0, ports, &endpoints))] {
+    for (count, large) in [(MAX_SERVICES, record(0, Vec::new(), &[])), (17, record(0, ports, &endpoints))] {
         let greedy =
             |number: usize| (ServiceKey { namespace: "greedy".to_owned(), name: number.to_string() }, large.clone());
         let mut node = provider(1, "a", NEAR, record(7, vec![port("", 80)], &[(1, &[8080])]));
@@ -125,9 +125,9 @@ fn one_namespace_takes_neither_all_services_nor_all_nat_entries() {
 fn exports_are_limited_to_the_quota_and_deduplicated() {
     let named = |number: usize| (key(&format!("a{number}")), record(1, Vec::new(), &[]));
     assert_eq!(sanitize((0..100).map(named)).len(), 100);
-    let published = sanitize((0..5000).map(named));
+    let published = sanitize((0..20_000).map(named));
     let size: usize = published.iter().map(|(key, record)| published_size(key, record)).sum();
-    assert!(size <= SERVICE_QUOTA && published.len() > 100);
+    assert!(size <= SERVICE_QUOTA && (1000..20_000).contains(&published.len()));
     let copies = record(1, vec![port("", 80)], &[(1, &[80]), (2, &[80]), (1, &[80]), (1, &[81])]);
     assert_eq!(sanitize([(key("web"), copies)].into_iter())[0].1.endpoints.len(), 3);
 }
@@ -147,20 +147,23 @@ fn one_member_gets_only_its_share_of_nat_entries() {
 }
 
 #[test]
-fn removing_an_endpoint_keeps_the_other_backends() {
-    let served: &[u16] = &[80];
-    let all: Vec<(u8, &[u16])> = (1..=40).map(|last| (last, served)).collect();
-    let chosen = |endpoints: &[(u8, &[u16])]| -> BTreeSet<_> {
-        sent_to(&[provider(1, "a", NEAR, record(1, vec![port("", 80)], endpoints))]).into_iter().collect()
+fn every_endpoint_is_used_unless_the_nat_table_is_full() {
+    let backends = |ports: u16, numbers: std::ops::Range<u32>| {
+        let endpoints = numbers.map(|number| ServiceEndpoint {
+            addresses: vec![number.to_be_bytes().into()],
+            hostname: String::new(),
+            ports: (1..=ports).collect(),
+        });
+        let web = record(1, (1..=ports).map(|number| port("", number)).collect(), &[]);
+        let directory =
+            Directory::new("a", &[provider(1, "a", NEAR, ServiceRecord { endpoints: endpoints.collect(), ..web })]);
+        let (mut frontends, excess) = directory.frontends_with_excess("a", NODE);
+        assert_eq!(frontends.answering.len(), 2 * usize::from(ports));
+        (BTreeSet::from_iter(frontends.answering.pop_first().unwrap().1), excess.len())
     };
-    let before = chosen(&all);
-    assert_eq!(before.len(), MAX_BACKENDS);
-    for gone in 0..all.len() {
-        let mut left = all.clone();
-        let (last, _) = left.remove(gone);
-        let after = chosen(&left);
-        assert_eq!(before.difference(&after).count(), usize::from(before.contains(&(last, 80))));
-    }
+    let ((all, excess), (subset, reported)) = (backends(2, 0..1000), backends(60, 0..300));
+    assert_eq!((all.len(), excess, subset.len(), reported), (1000, 0, 256, 1));
+    assert!(subset.difference(&backends(60, 1..300).0).count() <= 1, "the other backends stay when one leaves");
 }
 
 #[test]
@@ -249,7 +252,7 @@ proptest! {
             }
         }
         for (frontend, answering) in here.frontends("a", NODE).answering {
-            prop_assert!(taken.contains(&frontend.address) && answering.len() <= MAX_BACKENDS);
+            prop_assert!(taken.contains(&frontend.address));
             for to in answering {
                 prop_assert_eq!(to.is_ipv4(), frontend.address.is_ipv4());
                 let serves = |endpoint: &Endpoint| endpoint.addresses.contains(&to.ip()) && endpoint.ports.contains(&to.port());

@@ -57,6 +57,7 @@ macro_rules! targets {
 targets!(
     records,
     frames,
+    extension,
     gossip,
     firewall,
     floating,

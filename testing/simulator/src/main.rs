@@ -9,7 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use meshwork_simulator::Random;
 use meshwork_simulator::bench::{Figure, Phases, Scenario};
 use meshwork_simulator::growth::{Growth, Point};
-use meshwork_simulator::memory::per_peer;
+use meshwork_simulator::memory::{per_peer, with_pods};
 use meshwork_simulator::schedule::Schedule;
 
 /// Minimum peers for the memory measurement, which has page granularity.
@@ -93,6 +93,15 @@ enum Action {
         #[arg(long)]
         peers: usize,
     },
+    /// Report the memory that gossip takes on each node of a mesh with many pods.
+    Pods {
+        /// Number of nodes.
+        #[arg(long, default_value_t = 1000, value_parser = mesh_size)]
+        nodes: usize,
+        /// Pods per node, with 20 labels each.
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(..=2000))]
+        pods: u32,
+    },
     /// Plot convergence, traffic and topology as SVG.
     Draw {
         /// Number of nodes.
@@ -123,6 +132,10 @@ fn main() -> anyhow::Result<ExitCode> {
         Action::Clusters { count, nodes, seed } => clusters(count.into(), &nodes, seed),
         Action::Memory { peers } => {
             println!("{}", per_peer(peers)?);
+            true
+        }
+        Action::Pods { nodes, pods } => {
+            println!("{:.1} MB per node", with_pods(nodes, pods)? as f64 / 1e6);
             true
         }
         Action::Draw { nodes, seed, out } => draw(nodes, seed, &out)?,

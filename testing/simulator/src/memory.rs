@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use meshwork_gossip::Gossip;
 use meshwork_gossip::limits::LINK_SIGN_INTERVAL;
 use meshwork_identity::Identity;
-use meshwork_wire::record::{LinkRecord, Links};
+use meshwork_wire::record::{LinkRecord, Links, Pods};
 use meshwork_wire::{Incarnation, PeerId};
 
 use crate::bench::degree;
@@ -21,6 +21,9 @@ const STEP: Duration = Duration::from_millis(200);
 
 /// Interval between peers, which lets the flush rate limiter refill.
 const BETWEEN: Duration = Duration::from_secs(2);
+
+/// Frames below this size include greetings and requests, but no peer's state.
+const MAX_REQUEST: usize = 300;
 
 /// The assumed page size.
 const PAGE: usize = 4096;
@@ -48,6 +51,61 @@ pub fn per_peer(count: usize) -> std::io::Result<f64> {
     // Leak them so that a later measurement cannot reuse the memory.
     std::mem::forget((node, neighbour));
     Ok((grown * PAGE) as f64 / learned as f64)
+}
+
+/// Returns the resident memory, in bytes, that gossip takes on a member of a mesh of `nodes` with `pods` pods each. Every pod has
+/// 20 labels, of which one is its own and the others are those of one of ten workloads.
+///
+/// # Errors
+/// If `/proc/self/statm` cannot be read.
+pub fn with_pods(nodes: usize, pods: u32) -> std::io::Result<usize> {
+    let extended = |number, now| {
+        let mut gossip = gossip(number, now);
+        gossip.enable_extensions(now).expect("it fits");
+        gossip
+    };
+    let mut now = Instant::now();
+    let (before, mut node) = (resident()?, extended(usize::MAX, now));
+    let peers: Vec<PeerId> = (0..nodes).map(|number| identity(number).peer_id()).collect();
+    for number in 0..nodes {
+        let (mut peer, mut random) = (extended(number, now), Random::new(number as u64));
+        publish(&mut peer, now, number, &peers);
+        for pod in 0..pods {
+            let (key, mut record) = content::pod_of(&mut random, u32::try_from(number).unwrap_or_default(), pod);
+            record.labels.extend(
+                (0..18).map(|label| (format!("app.example.com/label-{label}"), format!("workload-{}", pod % 10))),
+            );
+            peer.put::<Pods>(now, &key, &record).expect("it fits");
+        }
+        link(now, &mut node, &mut peer);
+        // This outlasts the copies of a new extension. The peer is kept from learning the mesh, which would distort the result.
+        for _ in 0..40 {
+            now += Duration::from_secs(1);
+            node.handle_timeout(now);
+            peer.handle_timeout(now);
+            peer.link_heard(now, node.peer_id(), now);
+            for _ in 0..4 {
+                carry(now, &mut peer, &mut node);
+                for transmit in Vec::from_iter(std::iter::from_fn(|| node.poll_transmit())) {
+                    if transmit.frame.len() < MAX_REQUEST {
+                        peer.receive(now, node.peer_id(), &transmit.frame).expect("honest nodes behave");
+                    }
+                }
+            }
+        }
+        assert!(node.entries_of::<Pods>(peer.peer_id()).eq(peer.own::<Pods>()), "the peer's pods were not synced");
+        node.link_down(now, peer.peer_id());
+        while node.poll_event().is_some() {}
+    }
+    Ok(resident()?.saturating_sub(before) * PAGE)
+}
+
+fn publish(peer: &mut Gossip, now: Instant, number: usize, peers: &[PeerId]) {
+    content::publish(peer, now, u32::try_from(number).unwrap_or_default()).expect("it fits");
+    let mut random = Random::new(number as u64);
+    for _ in 1..degree(peers.len()) {
+        peer.put::<Links>(now, &random.pick(peers), &LinkRecord { rtt_us: Some(100_000) }).expect("it fits");
+    }
 }
 
 /// Syncs until the node knows at least `count` peers, subject to the new-origin rate limit.
@@ -90,12 +148,7 @@ fn meet(node: &mut Gossip, now: Instant, number: usize, peers: &[PeerId]) {
     let mut peer = gossip(number, now);
     let other = peer.peer_id();
     link(now, node, &mut peer);
-    content::publish(&mut peer, now, u32::try_from(number).unwrap_or_default()).expect("it fits");
-    let mut random = Random::new(number as u64);
-    for _ in 1..degree(peers.len()) {
-        let far = random.pick(peers);
-        peer.put::<Links>(now, &far, &LinkRecord { rtt_us: Some(100_000) }).expect("it fits");
-    }
+    publish(&mut peer, now, number, peers);
     let later = now + LINK_SIGN_INTERVAL;
     peer.handle_timeout(later);
     for _ in 0..2 {

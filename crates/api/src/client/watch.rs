@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 
 use super::{Client, ClientError, remaining};
 
-/// Size limit of a line: four times that of a pod with the most labels that a request can carry.
-const MAX_LINE: u64 = 1 << 20;
+/// Size limit of a line: several times that of a node whose pods and requested labels are at their quotas.
+const MAX_LINE: u64 = 32 << 20;
 
 /// Size limit of the response headers. The daemon sends a few hundred bytes.
 const MAX_HEAD: usize = 16 << 10;

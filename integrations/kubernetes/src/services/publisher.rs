@@ -18,8 +18,9 @@ const SOURCE: &str = "kubernetes";
 /// Unchanged exports are republished, because the daemon skips unallocated addresses and may have lost its state.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The daemon refuses a request of 256 KB as a whole. This is more than it can publish.
-const MAX_REQUEST_BYTES: usize = 240 << 10;
+/// The daemon refuses exports as a whole if they take 1 MiB in its database, or four times that as JSON. This is more than it
+/// can publish.
+const MAX_REQUEST_BYTES: usize = 960 << 10;
 
 type Exported = (ServiceKey, ServiceRecord);
 
@@ -67,11 +68,36 @@ impl ExportPublisher {
 /// Divides one request among the namespaces, in the order in which the daemon publishes.
 fn within_request(mut services: Vec<Exported>) -> (Vec<Exported>, Vec<Overflow>) {
     services.sort_by_key(|(_, record)| (record.endpoints.is_empty(), record.since_s));
-    let sized = services.into_iter().map(|service| (serde_json::json!(service).to_string().len() + 1, service));
+    let size = |it: &Exported| meshwork_wire::frame::length(it).max(serde_json::json!(it).to_string().len() / 4 + 1);
+    let sized = services.into_iter().map(|service| (size(&service), service));
     let (granted, refused) =
         divide(&mut { MAX_REQUEST_BYTES }, sized, |(size, (key, _))| (key.namespace.as_str(), *size));
     let refused = refused.iter().map(|(_, (key, _))| (key.namespace.as_str(), key.name.as_str()));
-    let message = "not exported from a node, because its namespace's exports are many times larger than the node can \
+    let message = "not exported from a node, because its namespace's exports are far larger than the node can \
                    publish; export fewer Services, ports or endpoints";
     (granted.into_iter().map(|(_, service)| service).collect(), Overflow::of_node("Service", refused, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use meshwork_wire::service::ServicePort;
+
+    use super::*;
+
+    #[test]
+    fn one_namespace_cannot_make_the_daemon_refuse_the_request() {
+        for port_name in ["", "a-name-of-15-ch"] {
+            let service = |namespace: &str, number: usize| {
+                let ports = vec![ServicePort { name: port_name.to_owned(), protocol: 6, port: 1 }; 64];
+                let key = ServiceKey { namespace: namespace.to_owned(), name: number.to_string() };
+                (key, ServiceRecord { since_s: 1, is_headless: false, ports, endpoints: Vec::new() })
+            };
+            let (sent, overflows) =
+                within_request((0..2000).map(|it| service("greedy", it)).chain([service("shop", 0)]).collect());
+            assert!(sent.contains(&service("shop", 0)) && !overflows.is_empty());
+            assert!(
+                meshwork_wire::frame::length(&sent) < 1 << 20 && serde_json::to_vec(&sent).unwrap().len() < 4 << 20
+            );
+        }
+    }
 }

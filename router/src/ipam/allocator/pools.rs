@@ -89,12 +89,18 @@ impl LeasePools {
             let addresses = leases.get(name).map(|lease| lease.pod.addresses.clone()).unwrap_or_default();
             pools.entry((&row.name, row.cidr)).or_default().insert(name.clone(), addresses);
         }
+        if pools.is_empty() {
+            return LocalPools::new();
+        }
+        let mut by_address = Vec::from_iter(leases.values().filter_map(|lease| Some((lease.ipv4()?, lease))));
+        by_address.sort_by_key(|(address, _)| *address);
         let pools = pools.into_iter().map(|((name, cidr), members)| {
-            let inside = leases.values().filter(|lease| lease.ipv4().is_some_and(|address| cidr.contains(&address)));
-            let (is_active, has_outsiders) = (self.active.get(name) == Some(&cidr), inside.count() > members.len());
-            let ordinary = leases.values().filter(|lease| !lease.is_node() && !self.rows.contains_key(&lease.name));
-            let unisolated =
-                ordinary.filter_map(|lease| lease.ipv4()).filter(|address| cidr.contains(address)).collect();
+            let before = by_address.partition_point(|(address, _)| *address < cidr.network());
+            let inside = by_address.iter().skip(before).take_while(|(address, _)| cidr.contains(address));
+            let (is_active, has_outsiders) =
+                (self.active.get(name) == Some(&cidr), inside.clone().count() > members.len());
+            let ordinary = inside.filter(|(_, lease)| !lease.is_node() && !self.rows.contains_key(&lease.name));
+            let unisolated = ordinary.map(|(address, _)| *address).collect();
             LocalPool { name: name.clone(), cidr, members, is_active, has_outsiders, unisolated }
         });
         pools.collect()

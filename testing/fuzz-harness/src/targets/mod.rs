@@ -57,6 +57,12 @@ const fn bound(fixed_kb: u64, per_byte: u64, longest: usize, dearness: u64) -> B
 pub const TARGETS: &[Target] = &[
     Target { name: "records", run: records::run, seeds: records::seeds, bound: bound(16, FRAME, 20_000, 1) },
     Target { name: "frames", run: gossip::frame, seeds: gossip::frame_seeds, bound: bound(64, FRAME, 70_000, 1) },
+    Target {
+        name: "extension",
+        run: meshwork_gossip::decoders::extension,
+        seeds: meshwork_gossip::decoders::extension_seeds,
+        bound: bound(2048, 16 << 20, 70_000, 20),
+    },
     Target { name: "gossip", run: gossip::receive, seeds: gossip::seeds, bound: bound(2048, FRAME, 70_000, 20) },
     Target { name: "firewall", run: firewall::run, seeds: firewall::seeds, bound: bound(64, JSON, 4000, 4) },
     Target { name: "floating", run: floating::run, seeds: floating::seeds, bound: bound(64, JSON, 4000, 1) },

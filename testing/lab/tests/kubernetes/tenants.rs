@@ -171,8 +171,8 @@ fn a_namespace_can_neither_displace_nor_join_the_export_of_another() {
     let cluster = Cluster::start(lab.host(1), json!({}));
     let pods = ["rival", "shop"].map(|name| cluster.host.pod(name).unwrap());
     let [rival, shop] = pods.each_ref().map(|pod| pod.ipv4().unwrap());
-    // Together they exceed the node's quota, the daemon's limit on a request and the length of a label selector.
-    let large = (0..80).flat_map(|number| export("rival", &format!("a{number:062}"), 64, rival));
+    // Together they exceed the node's quota and the length of a label selector.
+    let large = (0..420).flat_map(|number| export("rival", &format!("a{number:062}"), 64, rival));
     cluster.api.create_all(&large.chain(export("rival", "web", 1, rival)).collect::<Vec<_>>());
     cluster.api.create_all(&export("shop", "web", 1, shop));
 

@@ -15,6 +15,7 @@ mod flows;
 mod flush;
 mod health;
 mod manifests;
+mod many_pods;
 mod nodes;
 mod restricted_socket;
 

@@ -23,6 +23,9 @@ pub(super) struct Plan {
     pub(super) underlay: Family,
     pub(super) pods: Family,
     pub(super) features: BTreeSet<Feature>,
+    /// Long labels per pod, with which two or three pods take as much of gossip as a node with many.
+    #[serde(default)]
+    pub(super) extra_labels: u8,
     pub(super) hosts: Vec<HostPlan>,
     pub(super) steps: Vec<Step>,
 }
@@ -132,7 +135,8 @@ impl Plan {
             // These two features assign IPv4 addresses.
             features.retain(|feature| !matches!(feature, Feature::Pools | Feature::FloatingAddress));
         }
-        let mut plan = Self { seed, underlay, pods, features, hosts: Vec::new(), steps: Vec::new() };
+        let extra_labels = if seed.is_multiple_of(2) { 28 } else { 0 };
+        let mut plan = Self { seed, underlay, pods, features, extra_labels, hosts: Vec::new(), steps: Vec::new() };
         let size = pick(random, &SIZES);
         let second = pick(random, &[Cluster::First, Cluster::First, Cluster::SharedRange, Cluster::OwnRange]);
         let released = (random.u8(..5) == 0).then(|| random.u16(3..=size));

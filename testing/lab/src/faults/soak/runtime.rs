@@ -140,7 +140,10 @@ impl<'a> Runtime<'a> {
     }
 
     fn create(&self, actual: &mut Actual, name: String, role: Role) -> Result<()> {
-        let mut args = json!({ "labels": [{ "key": "app", "value": role.label() }] });
+        let padding = (0..self.plan.extra_labels)
+            .map(|it| json!({ "key": format!("{it:063}"), "value": format!("{name:0<63}") }));
+        let labels = Vec::from_iter(padding.chain([json!({ "key": "app", "value": role.label() })]));
+        let mut args = json!({ "labels": labels });
         if role == Role::Pooled {
             args["pool"] = json!(POOL);
         }

@@ -306,3 +306,38 @@ fn the_state_of_a_killed_release_is_restored_whole() {
     host.start().unwrap();
     wait_until("the state before the upgrade", || stored_state(host), |after| *after == before);
 }
+
+#[test]
+#[ignore = "needs the released binaries: make test-upgrade"]
+fn a_released_node_relays_more_names_than_it_can_read_and_is_reported_until_it_is_upgraded() {
+    let (installations, builder) = Installations::lab("mixedsize", 3);
+    [2, 3].into_iter().for_each(|host| installations.upgrade(host));
+    let lab = builder.up().unwrap();
+    let pods = [1, 2, 3].map(|host| lab.host(host).pod("pod").unwrap());
+    lab.cut(2, 3).unwrap();
+    let add = |number: usize| {
+        let record = serde_json::json!({ "name": format!("note{number}"), "type": "TXT", "data": "x".repeat(1000) });
+        lab.host(2).api().post::<_, serde_json::Value>("/v1/dns/add", &record).unwrap();
+    };
+    let wait_for_notes = |host, counts: std::ops::RangeInclusive<usize>| {
+        let notes = |all: DnsRecords| serde_json::json!(all).to_string().matches("\"note").count();
+        wait_until("the records", || lab.host(host).get("/v1/dns").map(notes), |count| counts.contains(count));
+    };
+    (0..40).for_each(add);
+    wait_for_notes(1, 40..=40);
+    assert_working(&lab, &pods);
+
+    (40..150).for_each(add);
+    wait_for_notes(3, 150..=150);
+    wait_for_notes(1, 55..=64);
+    let names_h1 = |status: &Status| status.reasons.iter().any(|it| it.contains("(h1) runs an older release"));
+    wait_until("a fault", || lab.host(2).get("/v1/status"), names_h1);
+    let refusal = (0..65).find_map(|number| lab.host(2).meshctl(&["pool", "create", &format!("p{number}")]).err());
+    assert!(refusal.unwrap().to_string().contains("serves 64 pools"));
+
+    installations.upgrade(1);
+    lab.host(1).take_over().unwrap();
+    wait_for_notes(1, 150..=150);
+    assert_working(&lab, &pods);
+    lab.host(2).meshctl(&["pool", "create", "p64"]).unwrap();
+}
