@@ -42,6 +42,7 @@ mod tests;
 
 pub use compat::*;
 pub use event::{Counters, Event, Member, PublishError, ReceiveError, Transmit};
+pub use extension::Standing;
 pub use gossip::Gossip;
 pub use link::activity::ActivityMonitor;
 pub use meshwork_wire::MemberState;

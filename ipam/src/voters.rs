@@ -156,7 +156,8 @@ impl Admission {
 }
 
 fn may_change(view: &View<'_>) -> bool {
-    view.peers.is_synced() && Voters::admitted(view).more_than_half(|node| view.peers.is_reachable(node))
+    view.peers.is_synced()
+        && Voters::admitted(view).without_revoked(view).more_than_half(|node| view.peers.is_reachable(node))
 }
 
 fn updates(view: &View<'_>, admitted: &BTreeSet<PeerId>, retired: &BTreeSet<PeerId>) -> Updates {

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use meshwork_wire::{PeerId, frame};
 
+use super::Standing;
 use super::messages::{FRAGMENT_SIZE, Fragment, Request, Transfer, WINDOW};
 use super::replica::ExtensionReplica;
 use super::rows::BOUNDS;
 use crate::event::{Event, ReceiveError};
+use crate::frames::ShortVersion;
 use crate::gossip::Gossip;
 use crate::limits::{MAX_EXTENSION, MAX_HELD_EXTENSIONS, MAX_PULL_DURATION, PULL_TIMEOUT, PULL_WINDOW};
 use crate::store::block::{Block, Changes};
@@ -32,8 +34,9 @@ pub(super) struct Fetch {
     stage: Stage,
     /// When the stage ends.
     due: Instant,
-    /// Since when the origin has been reachable without this fetch succeeding.
+    /// Since when the origin has been reachable without the extension reaching `wanted`, its anchor at that time.
     since: Instant,
+    wanted: Option<ShortVersion>,
     failures: u32,
     accepts_delta: bool,
     /// The fragments so far, joined.
@@ -51,21 +54,27 @@ enum Stage {
     Deferred,
 }
 
+impl Fetch {
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        now > self.since + MAX_PULL_DURATION
+    }
+}
+
 impl Gossip {
-    /// Returns the reachable peers whose extension has failed to arrive for longer than `limit`.
-    pub fn stalled_extensions(&self, limit: Duration) -> impl Iterator<Item = PeerId> {
-        let now = self.clock.observed();
-        let stalled = self.extensions.fetches.iter().filter(move |(_, it)| it.failures > 0 && now > it.since + limit);
+    /// Returns the reachable peers whose extension has been behind their base map for [`MAX_PULL_DURATION`].
+    pub fn stalled_extensions(&self) -> impl Iterator<Item = PeerId> {
+        let stalled = self.extensions.fetches.iter().filter(|(_, fetch)| fetch.is_stalled(self.clock.observed()));
         stalled.map(|(origin, _)| *origin).filter(|origin| self.can_ask_origin(*origin))
     }
 
     pub(super) fn start_fetch(&mut self, origin: PeerId, source: PeerId) {
-        let now = self.clock.observed();
+        let (now, wanted) = (self.clock.observed(), self.anchor_of(origin));
         let fetch = self.extensions.fetches.entry(origin).or_insert(Fetch {
             source,
             stage: Stage::Idle,
             due: now,
             since: now,
+            wanted,
             failures: 0,
             accepts_delta: true,
             partial: None,
@@ -167,6 +176,14 @@ impl Gossip {
         }
     }
 
+    /// A new neighbour may have the extensions that were given up.
+    pub(crate) fn resume_fetches(&mut self, now: Instant, neighbour: PeerId) {
+        let is_given_up = |fetch: &&mut Fetch| fetch.stage == Stage::Idle && fetch.failures >= ATTEMPTS_WITHOUT_ORIGIN;
+        for fetch in self.extensions.fetches.values_mut().filter(is_given_up) {
+            (fetch.source, fetch.failures, fetch.due, self.extensions.due) = (neighbour, 0, now, Some(now));
+        }
+    }
+
     fn retry_fetch(&mut self, now: Instant, origin: PeerId) {
         let is_reachable = self.can_ask_origin(origin);
         let Some(fetch) = self.extensions.fetches.get_mut(&origin) else { return };
@@ -175,6 +192,7 @@ impl Gossip {
         fetch.since = if is_reachable { fetch.since } else { now };
         self.extensions.due = Some(now);
         if origin == self.id && fetch.failures >= ATTEMPTS_WITHOUT_ORIGIN {
+            tracing::warn!("no neighbour has this node's latest pods; their leases may not be restored");
             self.extensions.fetches.remove(&origin);
             self.emit_recovered();
         }
@@ -235,7 +253,11 @@ impl Gossip {
         let arriving =
             self.extensions.fetches.values().filter_map(|fetch| Some(fetch.partial.as_ref()?.manifest.length));
         let others: usize = held.map(|(_, held)| held.block().bytes().len()).chain(arriving).sum();
-        if manifest.length > MAX_EXTENSION || others + manifest.length > MAX_HELD_EXTENSIONS || delta > Some(WINDOW) {
+        let share = if self.extensions.standing(origin) == Standing::Trusted { 1 } else { 2 };
+        if manifest.length > MAX_EXTENSION
+            || others + manifest.length > MAX_HELD_EXTENSIONS / share
+            || delta > Some(WINDOW)
+        {
             return Err(ReceiveError::TooLarge(origin));
         }
         Ok((offset == 0).then_some(fragment))
@@ -288,11 +310,17 @@ impl Gossip {
         replica.release_snapshot(now);
         self.extensions.held.insert(origin, replica);
         self.extensions.due = Some(now);
-        let deferred = self.extensions.fetches.remove(&origin).map(|fetch| fetch.deferred);
+        let Some(done) = self.extensions.fetches.remove(&origin) else { return Ok(()) };
         if self.follow_anchor(origin, from) && origin == self.id {
             self.emit_recovered();
         }
-        deferred.into_iter().flatten().for_each(|(to, request)| self.serve(now, to, origin, request));
+        // A source that replays old versions one by one must neither hide the delay nor stay the source.
+        let is_behind = Some(whole.manifest.version.short_version()) < done.wanted;
+        if let Some(next) = self.extensions.fetches.get_mut(&origin).filter(|_| is_behind) {
+            (next.since, next.wanted) = (done.since, done.wanted);
+            next.failures = done.failures.saturating_add((now > done.since + PULL_TIMEOUT).into());
+        }
+        done.deferred.into_iter().for_each(|(to, request)| self.serve(now, to, origin, request));
         Ok(())
     }
 }

@@ -49,6 +49,19 @@ struct Anchor {
     root: ShortHash,
 }
 
+/// What the driver knows about a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Standing {
+    /// An ordinary member.
+    #[default]
+    Trusted,
+    /// Its extension is accepted only while half of the memory for extensions is free.
+    Restricted,
+    /// It was removed or refused. Its extension is discarded, its requests are dropped, and no copies are published for it.
+    Ignored,
+}
+
 /// The extensions of this node and its peers.
 #[derive(Debug, Default)]
 pub(crate) struct Extensions {
@@ -62,10 +75,14 @@ pub(crate) struct Extensions {
     pub(crate) due: Option<Instant>,
     /// The origins that read only base maps.
     older: BTreeSet<PeerId>,
-    ignored: BTreeSet<PeerId>,
+    standings: BTreeMap<PeerId, Standing>,
 }
 
 impl Extensions {
+    fn standing(&self, peer: PeerId) -> Standing {
+        self.standings.get(&peer).copied().unwrap_or_default()
+    }
+
     pub(crate) fn block(&self, origin: PeerId) -> Option<&Block> {
         self.held.get(&origin).map(ExtensionReplica::block)
     }
@@ -76,14 +93,10 @@ fn anchor_in(base: &Replica) -> Option<Anchor> {
 }
 
 impl Gossip {
-    /// Sets whether a peer is of no concern, because it was removed or refused. Its extension is then discarded, and no
-    /// copies are published for it.
-    pub fn ignore_extension(&mut self, peer: PeerId, is_ignored: bool) {
-        let has_changed = match is_ignored && peer != self.id && self.members.of(peer).is_some() {
-            true => self.extensions.ignored.insert(peer),
-            false => self.extensions.ignored.remove(&peer),
-        };
-        if has_changed {
+    /// Sets how a peer's extension is treated.
+    pub fn set_standing(&mut self, peer: PeerId, standing: Standing) {
+        if peer != self.id && self.members.of(peer).is_some() && self.extensions.standing(peer) != standing {
+            self.extensions.standings.insert(peer, standing);
             self.follow_anchor(peer, peer);
         }
     }
@@ -91,13 +104,16 @@ impl Gossip {
     /// Returns whether the entries of `origin` are as recent as its base map.
     #[must_use]
     pub fn is_current(&self, origin: PeerId) -> bool {
-        self.members.of(origin).is_some() && !self.extensions.fetches.contains_key(&origin)
+        let held = self.extensions.held.get(&origin).map(ExtensionReplica::version);
+        self.members.of(origin).is_some() && held >= self.anchor_of(origin)
     }
 
-    /// Returns whether all entries of `origin` have arrived, although later changes may not have.
+    /// Returns whether a node that has just started need not wait for the entries of `origin`: they have arrived, although later
+    /// changes may not have, or they are stalled.
     #[must_use]
     pub fn is_loaded(&self, origin: PeerId) -> bool {
-        self.is_current(origin) || self.extensions.held.contains_key(&origin)
+        let is_awaited = self.extensions.fetches.get(&origin).is_some_and(|it| !it.is_stalled(self.clock.observed()));
+        self.members.of(origin).is_some() && (!is_awaited || self.extensions.held.contains_key(&origin))
     }
 
     /// Returns the peers whose release reads only base maps.
@@ -121,9 +137,9 @@ impl Gossip {
         }
         let base = self.members.of(origin);
         if base.is_none() {
-            self.extensions.ignored.remove(&origin);
+            self.extensions.standings.remove(&origin);
         }
-        let is_wanted = !self.extensions.ignored.contains(&origin);
+        let is_wanted = self.extensions.standing(origin) != Standing::Ignored;
         match is_wanted && origin != self.id && base.is_some_and(|base| anchor_in(base).is_none()) {
             true => self.extensions.older.insert(origin),
             false => self.extensions.older.remove(&origin),

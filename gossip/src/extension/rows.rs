@@ -25,6 +25,9 @@ const ENTRY: u8 = 1;
 /// A row's key adds a tag and a hash to an entry's.
 pub(crate) const BOUNDS: Bounds = Bounds { key: 1 + MAX_KEY + 16, size: MAX_EXTENSION };
 
+/// References in all stores, which bounds the memory of many small decoded items: 50 labels for each of 10,000 pods.
+const MAX_REFERENCES: usize = 500_000;
+
 /// A value without its items.
 #[derive(Default, Serialize, Deserialize)]
 struct Head {
@@ -44,6 +47,7 @@ pub(crate) struct Rows {
     numbers: HashMap<(StoreId, Vec<u8>), u64>,
     /// The references to each shared item.
     references: BTreeMap<u64, usize>,
+    all_references: usize,
     next_number: u64,
 }
 
@@ -102,9 +106,13 @@ impl Rows {
         rows.extend(added.iter().map(|((_, item), number)| (shared_row(S::ID, *number), item.clone())));
         rows.push((entry_row(name, &[]), frame::encode(&head)));
         self.check(name, &encoded, &rows)?;
+        if self.all_references + head.shared.len() > MAX_REFERENCES {
+            return Err(LimitExceeded::Origin);
+        }
 
         // The new references come first, so that the items that both values have keep their rows.
         head.shared.iter().for_each(|number| *self.references.entry(*number).or_default() += 1);
+        self.all_references += head.shared.len();
         self.next_number += added.len() as u64;
         self.numbers.extend(added);
         self.remove(name);
@@ -142,6 +150,7 @@ impl Rows {
             self.remove_row(&row);
         }
         for number in head.unwrap_or_default().shared {
+            self.all_references -= 1;
             if let Some(count @ 2..) = self.references.remove(&number) {
                 self.references.insert(number, count - 1);
             } else if let Some(item) = self.remove_row(&shared_row(name.store, number)) {
@@ -172,7 +181,7 @@ pub(crate) fn read<'a, S: Store>(
     let shared = std::iter::from_fn(|| rows.next_if(|((tag, _), _)| **tag == SHARED));
     let shared: BTreeMap<&[u8], &[u8]> = shared.map(|((_, number), item)| (number, item)).collect();
     // References could otherwise expand a small extension without bound. The factor covers the items' own framing.
-    let mut room = 2 * MAX_STORE;
+    let (mut room, mut references) = (2 * MAX_STORE, MAX_REFERENCES);
     std::iter::from_fn(move || {
         let ((_, key), head) = rows.find(|((tag, key), _)| **tag == ENTRY && only.is_none_or(|only| only == *key))?;
         let listed = std::iter::from_fn(|| rows.next_if(|((_, row), _)| row.starts_with(key)));
@@ -180,6 +189,7 @@ pub(crate) fn read<'a, S: Store>(
         let entry = || {
             let head: Head = frame::decode(head, MAX_VALUE).ok()?;
             let mut value = frame::decode(&head.value, MAX_VALUE).ok()?;
+            references = references.checked_sub(head.shared.len())?;
             let referenced = head.shared.iter().map(|number| shared.get(&number.to_be_bytes()[..]).copied());
             for item in referenced.chain(listed) {
                 room = room.checked_sub(item?.len())?;

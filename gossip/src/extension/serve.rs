@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use meshwork_wire::{PeerId, frame};
 
+use super::Standing;
 use super::messages::{self, Request, TOPIC, Transfer};
 use crate::event::ReceiveError;
 use crate::gossip::Gossip;
@@ -18,6 +19,7 @@ impl Gossip {
     pub(crate) fn on_transfer(&mut self, from: PeerId, payload: &[u8]) -> Result<(), ReceiveError> {
         let (now, (origin, transfer)) = (self.clock.observed(), frame::decode(payload, MAX_PAYLOAD)?);
         match transfer {
+            Transfer::Request(_) if self.extensions.standing(from) == Standing::Ignored => {}
             Transfer::Request(request) => self.serve(now, from, origin, request),
             Transfer::Fragment(fragment) => return self.on_fragment(now, from, origin, fragment),
             Transfer::Deferred => self.on_deferred(now, from, origin),

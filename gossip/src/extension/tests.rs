@@ -16,10 +16,13 @@ use crate::frames::{Frame, Name};
 use crate::limits::{MAX_FRAME, MAX_ORIGIN, MAX_STORE};
 use crate::store::block::{Block, Changes};
 use crate::store::name;
-use crate::{Event, Gossip, PublishError};
+use crate::{Event, Gossip, PublishError, Standing};
 
 /// The latency of every link.
 const STEP: Duration = Duration::from_millis(20);
+
+/// Alters a transfer message of a node, or drops it by returning false.
+type Tamper = fn(usize, &mut Transfer) -> bool;
 
 /// Nodes in a line, unless a test adds links.
 struct Net {
@@ -27,8 +30,7 @@ struct Net {
     nodes: Vec<Gossip>,
     events: Vec<(usize, Event)>,
     bytes: usize,
-    /// Alters a transfer message of a node, or drops it by returning false.
-    tamper: fn(usize, &mut Transfer) -> bool,
+    tamper: Tamper,
 }
 
 fn node(now: Instant, number: usize, incarnation: u64, is_current: bool) -> Gossip {
@@ -141,7 +143,7 @@ impl Net {
     }
 
     fn stalled(&self, node: usize) -> Vec<PeerId> {
-        self.nodes[node].stalled_extensions(Duration::from_secs(10)).collect()
+        self.nodes[node].stalled_extensions().collect()
     }
 }
 
@@ -216,7 +218,7 @@ fn copies_exist_only_while_a_peer_needs_them() {
     net.run(1000);
     assert!(has_copies(&net) && net.has_pods(2, 60));
     let older = net.id(2);
-    net.nodes[0].ignore_extension(older, true);
+    net.nodes[0].set_standing(older, Standing::Ignored);
     net.run(1000);
     assert!(!has_copies(&net) && net.has_pods(1, 60));
 }
@@ -273,7 +275,7 @@ fn a_relay_can_neither_alter_nor_withhold_an_extension() {
         }
         true
     }
-    let relays: [(fn(usize, &mut Transfer) -> bool, bool); 4] = [
+    let relays: [(Tamper, bool); 4] = [
         (|from, it| forge(from, it, |fragment| *fragment.bytes.last_mut().unwrap() ^= 1), true),
         (|from, it| forge(from, it, |fragment| fragment.manifest.version.sequence += 1), true),
         (|from, it| forge(from, it, |fragment| fragment.offset = 0), false),
@@ -296,7 +298,10 @@ fn a_missing_extension_is_reported_until_it_arrives_and_costs_nothing_once_its_o
     let idle = net.run(10_000);
     net.tamper = |from, _| from != 0;
     net.add_pods(0, 0..400);
-    net.run(13_000);
+    net.run(5000);
+    assert!(!net.nodes[2].is_loaded(net.id(0)));
+    net.run(8000);
+    assert!(net.nodes[2].is_loaded(net.id(0)), "a member cannot delay another's start for ever");
     assert!(net.stalled(2) == [net.id(0)] && !net.nodes[2].is_current(net.id(0)));
     net.unlink(0, 1);
     net.run(30_000);
@@ -308,14 +313,29 @@ fn a_missing_extension_is_reported_until_it_arrives_and_costs_nothing_once_its_o
 }
 
 #[test]
+fn a_later_neighbour_supplies_the_extension_of_an_unreachable_node() {
+    let mut net = Net::line(&[true, true, false]);
+    net.add_pods(0, 0..400);
+    net.run(1000);
+    net.unlink(0, 1);
+    net.append(true);
+    net.run(30_000);
+    assert!(!net.has_pods(3, 400));
+    net.link(1, 3);
+    net.run(1000);
+    assert!(net.has_pods(3, 400));
+}
+
+#[test]
 fn an_ignored_or_forgotten_peer_holds_no_memory() {
     let mut net = Net::line(&[true; 2]);
     net.add_pods(0, 0..400);
     let origin = net.id(0);
     for is_ignored in [false, true, false] {
-        net.nodes[1].ignore_extension(origin, is_ignored);
+        net.nodes[1].set_standing(origin, if is_ignored { Standing::Ignored } else { Standing::Restricted });
         net.run(1000);
         assert_eq!(net.nodes[1].extensions.held.is_empty(), is_ignored);
+        assert!(net.nodes[1].is_loaded(origin) && net.nodes[1].is_current(origin) != is_ignored);
     }
     net.unlink(0, 1);
     net.run(1000);

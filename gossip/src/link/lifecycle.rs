@@ -37,6 +37,7 @@ impl Gossip {
         self.arm(link.liveness.timeout());
         self.links.insert(peer, link);
         self.learn(now, peer, key, Incarnation::default());
+        self.resume_fetches(now, peer);
         self.publish_link(now, peer);
         self.send_hello(now, peer);
         // One exchange synchronises both directions, so only one end starts it.

@@ -88,6 +88,9 @@ impl Gossip {
         let direct = self.links.get(&target).is_some_and(|link| link.liveness.is_up());
         let next = if direct { Some(target) } else { self.first_hop(now, target) };
         match (next, message.hops.checked_sub(1)) {
+            (Some(next), Some(hops)) if message.topic == TOPIC && message.source == self.id => {
+                self.transmit_bulk(next, &Frame::Message(Message { hops, ..message }));
+            }
             (Some(next), Some(hops)) => {
                 self.transmit(next, &Frame::Message(Message { hops, ..message }));
             }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use meshwork_api::model::{Lease, Status, StatusReport};
+use meshwork_api::model::{Lease, Pools, Status, StatusReport};
 
 use crate::driver::Driver;
 use crate::engine::{Info, NetworkDetails};
@@ -104,8 +104,11 @@ impl<'a> Reconciler<'a> {
         }
         let leases = addresses::release_leaked(self.driver);
         let leases = self.note("list", "leases", leases);
+        // meshd counts the pods of the whole mesh for this list, so all networks share one.
+        let pools = (polls_docker && leases.is_some()).then(|| self.driver.mesh.pools().map_err(Error::from));
+        let pools = pools.and_then(|pools| self.note("list", "pools", pools));
         for (gateway, network) in state.networks.iter().filter(|_| polls_docker) {
-            let reconciled = self.network(*gateway, network, &state, leases.as_deref());
+            let reconciled = self.network(*gateway, network, &state, leases.as_deref().zip(pools.as_ref()));
             // dockerd has just created the network, so it was not stopped on purpose.
             if let (Err(error @ Error::Runtime { .. }), true) = (&reconciled, network.namespace.is_empty()) {
                 self.problems.push(format!("no container can start on the network {:.12}: {error}", network.id));
@@ -167,8 +170,14 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    /// `leases` is `None` while `meshd` is down.
-    fn network(&mut self, gateway: Ipv4Addr, stored: &Network, state: &State, leases: Option<&[Lease]>) -> Result<()> {
+    /// `mesh` is `None` while `meshd` is down.
+    fn network(
+        &mut self,
+        gateway: Ipv4Addr,
+        stored: &Network,
+        state: &State,
+        mesh: Option<(&[Lease], &Pools)>,
+    ) -> Result<()> {
         let details = if stored.id.is_empty() { None } else { self.driver.engine.network(&stored.id)? };
         let Some(details) = details else {
             // A network that was just created is listed in a moment, and its name is needed before dockerd restarts.
@@ -184,18 +193,21 @@ impl<'a> Reconciler<'a> {
                 .update(|state| state.networks.get_mut(&gateway).filter(|it| it.id == stored.id).map(name))?;
         }
         let network = networks::resolve(self.driver, gateway)?;
-        let Some(leases) = leases else { return Ok(()) };
+        let Some((leases, all_pools)) = mesh else { return Ok(()) };
         for (key, endpoint) in state.endpoints.iter().filter(|(_, endpoint)| endpoint.gateway == gateway) {
             let lease = leases.iter().find(|lease| lease.sandbox == *key && lease.interface == addresses::INTERFACE);
             let reconciled = self.endpoint(key, endpoint, &network, &details, lease);
             self.note("update container", endpoint.own_names().next().unwrap_or(&endpoint.id), reconciled);
         }
         if !self.settled.contains(&network.id) {
-            pools::ensure(&self.driver.mesh, &network)?;
+            match all_pools.active(&network.pool_name()) {
+                Some(pool) => pools::check_settings(&network, pool)?,
+                None => drop(pools::ensure(&self.driver.mesh, &network)?),
+            }
             if self.start_failed_containers(&details.name)? {
                 self.settled.insert(network.id);
             }
-        } else if let Some(pool) = self.driver.mesh.pools()?.active(&network.pool_name()) {
+        } else if let Some(pool) = all_pools.active(&network.pool_name()) {
             // Another host may have replaced the pool.
             pools::check_settings(&network, pool)?;
             if pool.used >= pool.size {

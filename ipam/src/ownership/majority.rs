@@ -28,8 +28,8 @@ impl Voters {
         Self { voters, others }
     }
 
-    /// A revoked peer can never answer, so it would count against every majority until its removal is settled here.
-    fn without_revoked(mut self, view: &View<'_>) -> Self {
+    /// A revoked peer can never answer, so it would count against every newcomer until its removal is settled here.
+    pub(crate) fn without_revoked(mut self, view: &View<'_>) -> Self {
         for nodes in [&mut self.voters, &mut self.others] {
             nodes.retain(|node| !view.ring.remote().distrust().is_revoked(*node));
         }
@@ -43,7 +43,7 @@ impl Voters {
             true => table.voters().copied().filter(|peer| !view.has_other_range(*peer)).chain([view.me]).collect(),
             false => view.ring.owners().clone(),
         };
-        Self::permanent(view, voters, BTreeSet::new()).without_revoked(view)
+        Self::permanent(view, voters, BTreeSet::new())
     }
 
     /// The current voters and all other known nodes. A removed peer counts while the ring shows it as an owner.
@@ -68,7 +68,7 @@ impl Voters {
         if peers.is_ephemeral(owner) {
             return Self::new(view);
         }
-        let Self { mut voters, mut others } = Self::new(view).without_revoked(view);
+        let Self { mut voters, mut others } = Self::new(view);
         others.extend(voters.iter().chain([&owner]));
         // After a restart, only the remover's range may be known.
         let is_in_range =

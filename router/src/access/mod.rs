@@ -27,11 +27,11 @@ use meshwork_wire::service::Services;
 use crate::fallback::TcpListeners;
 use crate::floating::FloatingEntries;
 use crate::ipam::ephemeral::Lifetimes;
+use crate::ipam::pods::{Controllers, WithheldLabels};
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::membership::bindings::BoundRanges;
 use crate::membership::{Access, Confinement, Guarded, Mesh};
 use crate::paths::native::NativeRecords;
-use crate::policy::labels::Controllers;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::Callers;
 use crate::rpc::message::RpcNonces;
@@ -92,6 +92,7 @@ stores! {
     LabelRequests: Member;
     PodLabels: Member;
     Controllers: Member;
+    WithheldLabels: Trusted;
     Groups: Member;
 
     // Routes. Subnets are routed only as `--accept-route` allows.

@@ -126,8 +126,7 @@ impl AllocatorFeed {
             self.synced.retain(|peer| !send(Input::PeerSynced(*peer)));
         }
         self.recovered.take_if(|incarnation| {
-            let (parts, mut pods) = (gossip.former::<Ring>().collect(), Vec::from_iter(gossip.former::<Pods>()));
-            pods.iter_mut().for_each(|(_, pod)| drop(pod.labels.remove(super::pods::LABELS_WITHHELD)));
+            let (parts, pods) = (gossip.former::<Ring>().collect(), gossip.former::<Pods>().collect());
             let deed = gossip.former::<WitnessSets>().next().map(|((), record)| record).unwrap_or_default();
             recover(*incarnation, Input::Former { parts, pods, deed })
         });

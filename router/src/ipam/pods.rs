@@ -1,16 +1,15 @@
 //! Publishes this node's pods, and decides whether there is room for another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use meshwork_api::fault::{Fault, code};
 use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN, MAX_STORE};
 use meshwork_wire::frame;
-use meshwork_wire::record::{PodKey, PodRecord, Pods};
+use meshwork_wire::record::{Layout, PodKey, PodRecord, Pods, Store, StoreId};
 
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
-use crate::policy::labels::Controllers;
 
 /// Leases are granted up to this size of all pods' entries. The rest of the store covers concurrent requests.
 const QUOTA: usize = MAX_STORE / 4 * 3;
@@ -20,6 +19,31 @@ pub(crate) const RELEASED_QUOTA: usize = MAX_ORIGIN / 4 * 3;
 
 /// The only label of a pod whose labels are not published. It is not a valid key, so no policy selects it.
 pub(crate) const LABELS_WITHHELD: &str = "(withheld)";
+
+/// Published by the nodes that have a policy controller.
+pub(crate) struct Controllers;
+
+impl Store for Controllers {
+    const ID: StoreId = StoreId(49);
+    const NAME: &'static str = "policy controllers";
+    type Key = ();
+    type Value = ();
+}
+
+/// Published by the nodes that withhold labels. It is extensible so that it arrives together with their pods.
+pub(crate) struct WithheldLabels;
+
+impl Store for WithheldLabels {
+    const ID: StoreId = StoreId(50);
+    const NAME: &'static str = "withheld labels";
+    type Key = ();
+    type Value = ();
+    const LAYOUT: Layout = Layout::SeparateItems;
+}
+
+impl OwnedStore for WithheldLabels {
+    type Writer = PodPublisher;
+}
 
 /// A node has no room to publish another pod.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +61,8 @@ pub(crate) struct PodPublisher {
     unpublished: BTreeMap<PodKey, PodRecord>,
     /// Pods that are published without their labels.
     withheld: BTreeMap<PodKey, PodRecord>,
+    /// Pods whose leases were restored from peers that did not have their labels.
+    unlabelled: BTreeSet<PodKey>,
 }
 
 impl OwnedStore for Pods {
@@ -55,10 +81,12 @@ impl PodPublisher {
         self.used -= self.sizes.remove(&key).unwrap_or(0);
         self.unpublished.remove(&key);
         self.withheld.remove(&key);
+        self.unlabelled.remove(&key);
         let Some(pod) = pod else {
             mesh.remove::<Pods>(now, &key);
             return self.review(now, mesh);
         };
+        self.unlabelled.extend(pod.labels.contains_key(LABELS_WITHHELD).then(|| key.clone()));
         self.used += *self.sizes.entry(key.clone()).or_insert(entry_size(&key, &pod));
         self.publish(now, mesh, key, pod);
     }
@@ -71,11 +99,15 @@ impl PodPublisher {
         for (key, pod) in std::mem::take(&mut self.unpublished) {
             self.publish(now, mesh, key, pod);
         }
+        if self.withheld.is_empty() {
+            mesh.remove::<WithheldLabels>(now, &());
+        }
     }
 
     fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, key: PodKey, pod: PodRecord) {
         // Until it has synchronised, a node does not know of its peers' controllers.
         let withholds = self.used > RELEASED_QUOTA && !pod.labels.is_empty() && !needs_labels(mesh) && mesh.is_synced();
+        let withholds = withholds && mesh.put::<WithheldLabels>(now, &(), &()).is_ok();
         let labels = [(LABELS_WITHHELD.to_owned(), String::new())];
         let bare = withholds.then(|| PodRecord { labels: labels.into(), ..pod.clone() });
         if mesh.put::<Pods>(now, &key, bare.as_ref().unwrap_or(&pod)).is_err() {
@@ -83,6 +115,28 @@ impl PodPublisher {
         } else if withholds {
             self.withheld.insert(key, pod);
         }
+    }
+
+    /// Reports the pods that a policy cannot select by label.
+    pub(crate) fn label_faults(&self, mesh: &Mesh) -> impl Iterator<Item = Fault> + use<> {
+        let lost = self.unlabelled.first().filter(|_| needs_labels(mesh)).map(|key| {
+            let pods = counted(self.unlabelled.len(), "pod");
+            let cause =
+                format!("the labels of {pods}, such as {}, were lost in a rollback of this node's disk", key.sandbox);
+            Fault::new(code::POLICY_NOT_ENFORCED, cause)
+                .with_remedy("restart them; `meshctl ps` shows their labels as (withheld)")
+        });
+        let withholding =
+            || mesh.gossip().entries::<WithheldLabels>().find(|(peer, ..)| !mesh.is_dead_or_unknown(*peer));
+        let awaited =
+            mesh.gossip().get::<Controllers>(mesh.me(), &()).and_then(|()| withholding()).map(|(peer, ..)| {
+                let cause = format!(
+                    "{} has not sent the labels of its pods yet, so policies here do not select them",
+                    mesh.label(peer)
+                );
+                Fault::new(code::POLICY_NOT_ENFORCED, cause).with_remedy("if this lasts, check meshd on that node")
+            });
+        lost.into_iter().chain(awaited)
     }
 
     pub(crate) fn fault(&self) -> Option<Fault> {
@@ -149,5 +203,20 @@ mod tests {
         assert_eq!(labelled(&mut net), [true, true, true, false, false]);
         net.publish::<Controllers>(peer, &(), &());
         assert_eq!(labelled(&mut net), [true; 5]);
+        assert_eq!(net.mesh.gossip().own::<WithheldLabels>().count(), 0);
+    }
+
+    #[test]
+    fn lost_and_awaited_labels_are_faults_once_there_is_a_controller() {
+        let (mut net, mut publisher) = (Fixture::new(&[]), PodPublisher::default());
+        let peer = net.join(2, &[]);
+        net.publish::<WithheldLabels>(peer, &(), &());
+        let restored = PodRecord { labels: [(LABELS_WITHHELD.to_owned(), String::new())].into(), ..pod(0).1 };
+        publisher.set(net.now, &mut net.mesh.writer(), pod(0).0, Some(restored));
+        assert_eq!(publisher.label_faults(&net.mesh).count(), 0);
+        net.mesh.gossip_mut().put::<Controllers>(net.now, &(), &()).unwrap();
+        assert_eq!(publisher.label_faults(&net.mesh).count(), 2);
+        add(&mut net, &mut publisher, 0);
+        assert_eq!(publisher.label_faults(&net.mesh).count(), 1);
     }
 }

@@ -17,9 +17,6 @@ use crate::observe::{age, counted};
 /// How long the record of a reachable peer may take to arrive.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a change of a reachable peer's pods may take to arrive.
-const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Maximum peers whose range conflicts are reported.
 const MAX_CONFLICTS: usize = 4;
 
@@ -54,7 +51,7 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
 
 /// A restricted cluster could cause this at will, so its nodes do not count.
 fn stalled_extension(mesh: &Mesh) -> Option<Fault> {
-    let peer = mesh.gossip().stalled_extensions(EXTENSION_TIMEOUT).find(|peer| mesh.is_trusted(*peer))?;
+    let peer = mesh.gossip().stalled_extensions().find(|peer| mesh.is_trusted(*peer))?;
     let cause = format!("cannot fetch the current pods, names and exports of {}", mesh.label(peer));
     Some(Fault::new(code::GOSSIP_STALLED, cause))
 }

@@ -26,7 +26,7 @@ use ipnet::IpNet;
 use meshwork_api::event::EventKind;
 use meshwork_api::model::{PeerName, PeerState};
 use meshwork_credentials::keychain::Enrollment;
-use meshwork_gossip::{Gossip, Member, MemberState};
+use meshwork_gossip::{Gossip, Member, MemberState, Standing};
 use meshwork_identity::Secrets;
 use meshwork_ipam::{Distrust, node_prefix6};
 use meshwork_state::KnownPeer;
@@ -126,8 +126,12 @@ impl Mesh {
 
     /// Keeps former members from taking memory, and from counting as readers of an older release.
     fn review_extension(&mut self, peer: PeerId) {
-        let is_ignored = !self.is_active(peer);
-        self.replica.gossip.ignore_extension(peer, is_ignored);
+        let standing = match (self.is_active(peer), self.is_trusted(peer)) {
+            (false, _) => Standing::Ignored,
+            (true, false) => Standing::Restricted,
+            (true, true) => Standing::Trusted,
+        };
+        self.replica.gossip.set_standing(peer, standing);
     }
 
     /// Records the events of peers whose record is overdue.

@@ -50,6 +50,6 @@ impl Addresses {
 
     pub(super) fn faults(&self, mesh: &Mesh, view: &View, summary: &IpamSummary) -> impl Iterator<Item = Fault> {
         let of_ring = report::faults(mesh, view).into_iter().chain(small_blocks::fault(mesh, view));
-        of_ring.chain(self.own.faults(summary)).chain(self.pods.fault())
+        of_ring.chain(self.own.faults(summary)).chain(self.pods.fault()).chain(self.pods.label_faults(mesh))
     }
 }

@@ -51,7 +51,7 @@ impl ClaimedBlocks {
             let pods = Vec::from_iter(mesh.gossip().entries_of::<Pods>(peer));
             // An older release that is near its quota may run pods that it has not published.
             let is_older = mesh.gossip().older_peers().contains(&peer);
-            if !mesh.gossip().is_loaded(peer) || is_older && meshwork_wire::frame::length(&pods) > RELEASED_QUOTA / 2 {
+            if is_older && meshwork_wire::frame::length(&pods) > RELEASED_QUOTA / 2 {
                 return None;
             }
             let pods = pods.into_iter().flat_map(|(_, pod)| pod.addresses);

@@ -15,25 +15,15 @@ use meshwork_gossip::limits::MAX_STORE;
 use meshwork_ipam::{Lease, Leases};
 use meshwork_wire::PeerId;
 use meshwork_wire::labels::{LabelKeys, LabelRecord, LabelRequest, LabelRequests, PodLabels};
-use meshwork_wire::record::{PodKey, Store, StoreId};
+use meshwork_wire::record::PodKey;
 
-use crate::ipam::pods::entry_size;
+use crate::ipam::pods::{Controllers, entry_size};
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
 use crate::observe::counted;
 use crate::support::throttle::Throttle;
 
 /// Bytes of requested labels that namespaces share: 20 long ones for each of 1,000 pods.
 const LABEL_QUOTA: usize = MAX_STORE / 4 * 3;
-
-/// Published by the nodes that have a policy controller. Older releases relay it unread.
-pub(crate) struct Controllers;
-
-impl Store for Controllers {
-    const ID: StoreId = StoreId(49);
-    const NAME: &'static str = "policy controllers";
-    type Key = ();
-    type Value = ();
-}
 
 impl OwnedStore for Controllers {
     type Writer = Labels;

@@ -271,7 +271,10 @@ impl Directory {
         let fits =
             |limit: &usize| self.services.values().map(|it| it.max_entries(*limit)).sum::<usize>() <= MAX_TRANSLATED;
         let attempt = |limit| (limit, self.frontends_within(cluster, node, limit));
-        let complete = limits.filter(fits).map(attempt).find(|(_, (_, excess))| excess.is_empty());
+        // What fits at no limit must not lower the limit of the others.
+        let hopeless = std::cell::LazyCell::new(|| self.frontends_within(cluster, node, MAX_BACKENDS).1);
+        let complete =
+            limits.filter(fits).map(attempt).find(|(_, (_, excess))| excess.iter().all(|key| hopeless.contains(key)));
         let (limit, (frontends, mut excess)) = complete.unwrap_or_else(|| attempt(MAX_BACKENDS));
         let reduced =
             self.services.iter().filter(|(_, service)| !service.is_headless && service.endpoints.len() > limit);

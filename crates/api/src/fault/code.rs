@@ -77,7 +77,7 @@ codes! {
     RESERVED_INTERFACE_NAME = "reserved_interface_name", "rename the interface";
     MTU_TOO_LARGE = "mtu_too_large", "lower --mtu";
     GOSSIP_QUOTA_FULL = "gossip_quota_full", "run fewer pods on this node";
-    GOSSIP_STALLED = "gossip_stalled", "check the control links with `meshctl connections`, and that peer's load";
+    GOSSIP_STALLED = "gossip_stalled", "check the control links with `meshctl peer connections`, and that peer's load";
     NO_PATH = "no_path", "check UDP in both directions, and --relay-limit";
     PEER_UNREACHABLE = "peer_unreachable", "restore those nodes or the network to them, or run `meshctl peer remove` for any that is gone";
     NODE_ENCRYPTION_INCOMPLETE = "node_encryption_incomplete", "give every node --node-encryption and a unique address";

@@ -79,6 +79,7 @@ fn check_node_with(lab: &Lab, count: usize) {
     check();
     full.take_over().unwrap();
     peer.restart().unwrap();
+    wait_until_healthy(peer);
     check();
 }
 
@@ -106,7 +107,7 @@ fn a_mesh_has_1024_pools_and_refuses_the_next() {
     };
     (0..1024).for_each(|number| drop(create(number).unwrap()));
     assert!(create(1024).unwrap_err().contains("1024 pools, which is the limit"));
-    let count = || lab.host(2).get::<Pools>("/v1/pools").unwrap().pools.len();
+    let count = || lab.host(2).get::<Pools>("/v1/pools").map_or(0, |all| all.pools.len());
     wait_until("every pool on the peer", || count() == 1024);
     for host in lab.hosts() {
         lease(host, 0, "web", Some("project-1023")).unwrap();
@@ -114,5 +115,5 @@ fn a_mesh_has_1024_pools_and_refuses_the_next() {
     }
     lab.host(1).stop().unwrap();
     lab.host(2).restart().unwrap();
-    assert_eq!(count(), 1024);
+    wait_until("the stored pools", || count() == 1024);
 }
