@@ -50,7 +50,9 @@ fn find_any(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
     resolve(name, peers.chain(remembered)).or_else(|error| {
         // Refused peers come last, so that they cannot make the name of an admitted peer ambiguous.
         let refused = mesh.trust().refusals().map(|(peer, refusal)| (*peer, [&*refusal.nickname, ""]));
-        if matches!(error, NameError::Unknown(_)) { resolve(name, refused) } else { Err(error) }
+        // Only the keyring knows a revoked peer after all nodes have restarted, and its revocation may have to be repeated.
+        let revoked = mesh.trust().revoked_identities().iter().map(|peer| (*peer, ["", ""]));
+        if matches!(error, NameError::Unknown(_)) { resolve(name, refused.chain(revoked)) } else { Err(error) }
     })
 }
 

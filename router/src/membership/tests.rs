@@ -180,3 +180,18 @@ fn a_remembered_peer_proves_no_secret() {
     let view = keyrings::PeerView::new(&net.mesh, Vec::new());
     assert_eq!([live, remembered].map(|peer| view.proves(peer, secrets(1).first())), [true, false]);
 }
+
+#[test]
+fn revoked_and_removed_peers_can_be_named_after_gossip_has_forgotten_them() {
+    let mut net = Fixture::new(&[]);
+    let (remover, [revoked, removed]) = (net.join(2, &[]), [7, 8].map(|byte| PeerId([byte; 16])));
+    let targets =
+        |mesh: &Mesh| [revoked, removed].map(|peer| names::find_removal_target(mesh, &peer.short(), false).ok());
+    assert_eq!(targets(&net.mesh), [None, None]);
+    net.mesh.set_enrollment(Enrollment { revoked: [revoked].into(), ..Enrollment::default() });
+    net.publish::<RemovalsStore>(remover, &removed, &RemovalRecord { round: 1, settled: false });
+    net.mesh.removals_changed(remover);
+    net.mesh.update_removed();
+    assert_eq!(targets(&net.mesh), [Some(revoked), Some(removed)]);
+    assert_eq!(names::find_peer(&net.mesh, &revoked.to_string()), Ok(revoked));
+}
