@@ -103,7 +103,7 @@ pub enum RestoreError {
     /// The range was changed while it is in use.
     #[error(
         "cannot change this node's range from {before} to {range} because {relied}: start it with the previous \
-         --ipam-range and run `meshctl drain` first, or remove it and start with an empty state directory"
+         --ipam-range and run `meshctl node drain` first, or remove it and start with an empty state directory"
     )]
     RangeInUse {
         /// The stored ranges.

@@ -111,10 +111,10 @@ impl Decision {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemovalError {
     /// The peer is unknown.
-    #[error("cannot remove {0}: no such member; list the members with `meshctl peers`")]
+    #[error("cannot remove {0}: no such member; list the members with `meshctl peer list`")]
     Unknown(PeerId),
     /// The peer is this node.
-    #[error("a node cannot remove itself: use `meshctl drain`")]
+    #[error("a node cannot remove itself: use `meshctl node drain`")]
     Oneself,
     /// The peer was reachable recently.
     #[error(
@@ -143,7 +143,7 @@ pub enum RemovalError {
     #[error("{0} is removed; its remaining addresses will be reclaimed in the background")]
     Unfinished(PeerId),
     /// Another node is removing the peer.
-    #[error("another node is already removing {0}: check `meshctl peers`, or retry")]
+    #[error("another node is already removing {0}: check `meshctl peer list`, or retry")]
     Contended(PeerId),
     /// The peer returned during the removal.
     #[error("the removal was aborted because {0} came back; it keeps the addresses that were not reclaimed")]

@@ -1,4 +1,4 @@
-//! Tests of the underlay: `meshctl ping` and `meshctl netcheck`.
+//! Tests of the underlay: `meshctl peer ping` and `meshctl check underlay`.
 
 use std::net::SocketAddr;
 

@@ -49,17 +49,21 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
     /// The prefix is missing.
-    #[error("an invitation must begin with `{PREFIX}`; copy the output of `meshctl invite` from a node of the mesh")]
+    #[error(
+        "an invitation must begin with `{PREFIX}`; copy the output of `meshctl cluster invite` from a node of the mesh"
+    )]
     Other,
     /// The secret is invalid.
-    #[error("the invitation contains an invalid secret; copy the complete output of `meshctl invite`")]
+    #[error("the invitation contains an invalid secret; copy the complete output of `meshctl cluster invite`")]
     Secret(#[from] SecretError),
     /// An address or range is invalid.
-    #[error("the invitation contains an invalid address or range {0:?}; copy the complete output of `meshctl invite`")]
+    #[error(
+        "the invitation contains an invalid address or range {0:?}; copy the complete output of `meshctl cluster invite`"
+    )]
     Part(String),
     /// It is truncated, fails its checksum or has too many parts.
     #[error(
-        "the invitation is incomplete or altered; copy the complete output of `meshctl invite` (1 to {MAX_MEMBERS} peers and the ranges)"
+        "the invitation is incomplete or altered; copy the complete output of `meshctl cluster invite` (1 to {MAX_MEMBERS} peers and the ranges)"
     )]
     Count,
 }

@@ -250,7 +250,7 @@ pub enum LeaseError {
         sandbox: String,
     },
     /// The node is draining or drained.
-    #[error("this node is drained and grants no leases: start pods elsewhere, or run `meshctl drain --cancel`")]
+    #[error("this node is drained and grants no leases: start pods elsewhere, or run `meshctl node drain --cancel`")]
     Leaving,
     /// The sandbox was released while it waited.
     #[error("the sandbox was released while its lease request was pending")]

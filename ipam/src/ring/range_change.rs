@@ -104,7 +104,7 @@ mod tests {
             disk.apply(&[change]);
             for other in ["10.32.0.0/12", "10.64.0.0/16", "10.32.0.0/16"] {
                 let refused = configure_ranges(ranges(other), &disk).unwrap_err().to_string();
-                assert!(refused.contains(word) && refused.contains("meshctl drain"), "{refused}");
+                assert!(refused.contains(word) && refused.contains("meshctl node drain"), "{refused}");
             }
         }
     }

@@ -69,7 +69,7 @@ pub(super) fn fragmented_reason(snapshot: &Snapshot) -> Option<String> {
     Some(oversized_reason(snapshot).unwrap_or_else(|| {
         format!(
             "its space is fragmented into {blocks} blocks, so it accepts no more; move its pods to other nodes, run \
-             `meshctl drain` and restart it"
+             `meshctl node drain` and restart it"
         )
     }))
 }

@@ -1,4 +1,4 @@
-//! `meshctl status`: blocks of right-aligned labels, in the order of `weave status`.
+//! `meshctl status`: blocks of right-aligned labels. Features that are off appear only in wide output.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,6 @@ const MAX_NAMED_PEERS: usize = 3;
 pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     let response = &report.status;
     let mut text = Lines::default();
-    text.line("Version", format!("{} (up {})", response.version, age(response.uptime_s)));
     text.styled_line("Health", &style::state(health(response)));
     for (index, reason) in response.reasons.iter().enumerate() {
         // A reason omits the general remedy of its code, and earlier daemons report no faults.
@@ -33,6 +32,7 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     links.dedup();
     text.lines("Help", links);
     text.lines("Warning", &report.warnings);
+    overview(&mut text, report, width);
     router(&mut text, report, width);
     ipam(&mut text, response);
     dns(&mut text, response);
@@ -51,26 +51,8 @@ pub(crate) fn status(report: &StatusReport, width: Width) -> String {
     text.0
 }
 
-fn router(text: &mut Lines, report: &StatusReport, width: Width) {
+fn overview(text: &mut Lines, report: &StatusReport, width: Width) {
     let response = &report.status;
-    text.service("router");
-    text.line("Name", peer(width, &response.peer.id, &response.peer.nickname));
-    text.line("Cluster", &response.cluster);
-    text.line("Encryption", &response.encryption);
-    text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
-    text.lines("NodeEncryption", report.node_encryption.map(enabled));
-    let native = report.native_routing.map(|native| format!("{} of {} eligible peers", native.routed, native.eligible));
-    text.lines("NativeRouting", native);
-    text.line("PeerDiscovery", enabled(response.discovery));
-    text.line("Listen", response.listen.to_string());
-    text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
-    text.lines("BGP", report.bgp.as_ref().map(super::bgp::summary));
-    text.line("Overlay", list(&response.overlay));
-    text.line("Exposed", if response.exposed { "yes" } else { "no" });
-    text.line("MTU", response.mtu.to_string());
-    text.lines("Workers", report.datapath_workers.map(|workers| workers.to_string()));
-    text.line("Targets", counted(response.targets.len(), &list(&response.targets)));
-    text.line("Connections", states(&response.connections));
     text.line("Peers", states(&response.peers));
     if !report.dead_peers.is_empty() {
         text.line("DeadPeers", first_names(&report.dead_peers, width));
@@ -80,6 +62,33 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
         let clusters = response.clusters.iter().map(|(name, count)| format!("{name} {count}"));
         text.line("Clusters", clusters.collect::<Vec<_>>().join(", "));
     }
+    // One lease is the node's own.
+    let pods = response.ipam.allocated.saturating_sub((!response.overlay.is_empty()).into());
+    text.line("Pods", format!("{pods} on this node"));
+    text.line("Version", format!("{} (up {})", response.version, age(response.uptime_s)));
+}
+
+fn router(text: &mut Lines, report: &StatusReport, width: Width) {
+    let response = &report.status;
+    let unless_default = |value: bool, default: bool| (width == Width::Wide || value != default).then_some(value);
+    text.service("router");
+    text.line("Name", peer(width, &response.peer.id, &response.peer.nickname));
+    text.line("Cluster", &response.cluster);
+    text.line("Encryption", &response.encryption);
+    text.lines("EncryptionTest", response.wire.as_ref().map(encryption_test));
+    text.lines("NodeEncryption", report.node_encryption.and_then(|is_on| unless_default(is_on, false)).map(enabled));
+    let native = report.native_routing.map(|native| format!("{} of {} eligible peers", native.routed, native.eligible));
+    text.lines("NativeRouting", native);
+    text.lines("PeerDiscovery", unless_default(response.discovery, true).map(enabled));
+    text.line("Listen", response.listen.to_string());
+    text.lines("TCPFallback", report.tcp_fallback.as_ref().and_then(|fallback| tcp_fallback(fallback, width)));
+    text.lines("BGP", report.bgp.as_ref().map(super::bgp::summary));
+    text.line("Overlay", list(&response.overlay));
+    text.lines("Exposed", unless_default(response.exposed, false).map(|is_on| if is_on { "yes" } else { "no" }));
+    text.line("MTU", response.mtu.to_string());
+    text.lines("Workers", report.datapath_workers.map(|workers| workers.to_string()));
+    text.line("Targets", counted(response.targets.len(), &list(&response.targets)));
+    text.line("Connections", states(&response.connections));
     if width == Width::Wide || response.clear_blocked_packets > 0 {
         text.line("Blocked", format!("{} unencrypted packets", response.clear_blocked_packets));
     }

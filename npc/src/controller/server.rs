@@ -146,7 +146,7 @@ fn path(daemon: PathBuf, node: &str) -> Option<String> {
         None if client.get::<Status>("/v1/status").ok()?.peer.nickname == node => {
             Some(format!("the destination is on this node ({node})"))
         }
-        None => Some(format!("no path to {node}; see `meshctl peers`")),
+        None => Some(format!("no path to {node}; see `meshctl peer list`")),
     }
 }
 

@@ -45,8 +45,12 @@ impl Host {
     /// Returns whether the setting changed.
     pub(crate) fn set_exposed(&mut self, mesh: &Mesh, exposed: bool) -> bool {
         match (std::mem::replace(&mut self.exposed, exposed), exposed) {
-            (false, true) => mesh.own_event(EventKind::Exposed, "`meshctl expose`: the overlay can reach the host"),
-            (true, false) => mesh.own_event(EventKind::Hidden, "`meshctl hide`: new overlay connections are refused"),
+            (false, true) => {
+                mesh.own_event(EventKind::Exposed, "`meshctl node expose`: the overlay can reach the host")
+            }
+            (true, false) => {
+                mesh.own_event(EventKind::Hidden, "`meshctl node hide`: new overlay connections are refused")
+            }
             _ => return false,
         }
         true

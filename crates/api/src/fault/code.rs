@@ -31,21 +31,21 @@ codes! {
     STATE_SUPERSEDED = "state_superseded", "start a restored node again after it exits, or reset a clone";
     IPAM_WAITING = "ipam_waiting", "see `meshctl ipam`; start the peers that it waits for, or remove dead ones";
     IPAM_CONFLICT = "ipam_conflict", "see `meshctl ipam` for the nodes that disagree";
-    DRAINED = "drained", "run `meshctl drain --cancel` to use it again";
+    DRAINED = "drained", "run `meshctl node drain --cancel` to use it again";
     NO_OVERLAY_ADDRESS = "no_overlay_address", "resolve this node's other faults";
     KERNEL_NOT_CONFIGURED = "kernel_not_configured", "if this lasts, read the log of meshd and dmesg";
     PROBE_FAILED = "probe_failed", "check the host's firewall and routing rules";
     FORWARDING_BLOCKED = "forwarding_blocked", "accept pod traffic in the host's forward chains";
     POLICY_CONTROLLER_DOWN = "policy_controller_down", "start or restart mesh-npc";
     POLICY_NOT_ENFORCED = "policy_not_enforced", "see `meshctl policy list` and the log of mesh-npc";
-    BGP_SESSION_DOWN = "bgp_session_down", "compare `meshctl bgp` with the router's configuration";
+    BGP_SESSION_DOWN = "bgp_session_down", "compare `meshctl route bgp` with the router's configuration";
     KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", "check the API server's address, the credentials and RBAC";
     SERVICES_NOT_LISTED = "services_not_listed", "wait for the API server";
     SERVICES_NOT_APPLIED = "services_not_applied", "read the log of meshd and dmesg";
     NODE_PORTS_UNAVAILABLE = "node_ports_unavailable", "correct --nickname or --node-port-address";
     KUBE_PROXY_PRESENT = "kube_proxy_present", "remove kube-proxy and its rules";
     HEALTH_PORT_UNAVAILABLE = "health_port_unavailable", "stop the program that has the port";
-    BGP_ROUTES_WITHHELD = "bgp_routes_withheld", "see `meshctl bgp`";
+    BGP_ROUTES_WITHHELD = "bgp_routes_withheld", "see `meshctl route bgp`";
     UNENCRYPTED_TRAFFIC = "unencrypted_traffic", "stop meshd and check the routes";
     POD_QUARANTINED = "pod_quarantined", "restart the pod";
     RANGE_MISMATCH = "range_mismatch", "start every node with the same --ipam-range";
@@ -90,5 +90,5 @@ codes! {
     ROUTE_AMBIGUOUS = "route_ambiguous", "choose an advertiser with --accept-route CIDR@NODE";
     ROUTE_OVERLAP = "route_overlap", "narrow --accept-route or --advertise-route";
     TOO_MANY_ROUTES = "too_many_routes", "advertise or accept fewer routes";
-    FLOATING_ADDRESS_FAILED = "floating_address_failed", "see `meshctl floating`";
+    FLOATING_ADDRESS_FAILED = "floating_address_failed", "see `meshctl ipam floating`";
 }

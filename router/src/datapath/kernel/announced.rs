@@ -44,7 +44,7 @@ pub(super) fn add_rules(rules: &mut Ruleset, overlay: &Overlay, access: &Outside
             rules.add(FromOutside::Announced, admitted, Accept);
         }
         if access.has_pods {
-            // `meshctl expose` admits every source, which must not extend to all the networks that now have a route.
+            // `meshctl node expose` admits every source, which must not extend to all the networks that now have a route.
             let unlisted = format!("{} {ip} saddr != @allowed_sources{family}", except(*ip, &access.sources));
             for state in ["ct state invalid", &format!("{DIRECT} ct state != related")] {
                 rules.add(FromOutside::Announced, format!("{inbound} {state} {unlisted}"), drop);

@@ -98,7 +98,7 @@ fn a_range_change_is_refused_while_pods_run_even_if_it_only_grows() {
     // Without the variable it is the default, 10.32.0.0/12.
     let message = run(lab.host(1), &[]);
     assert_eq!(message.status.code(), Some(USAGE), "{}", text(&message));
-    for word in ["10.32.0.0/13", "10.32.0.0/12", "1 pod", "meshctl drain"] {
+    for word in ["10.32.0.0/13", "10.32.0.0/12", "1 pod", "meshctl node drain"] {
         assert!(text(&message).contains(word), "{word:?} in: {}", text(&message));
     }
     lab.host(1).start().unwrap();
