@@ -218,7 +218,7 @@ impl Gossip {
         let outcome = self.join(origin, partial, fragment).and_then(|joined| {
             match joined {
                 Some(whole) if whole.bytes.len() == whole.total() => {
-                    self.install_extension(now, from, origin, &whole)?
+                    self.install_extension(now, from, origin, &whole)?;
                 }
                 Some(partial) => self.continue_fetch(now, from, origin, partial),
                 None => self.retry_fetch(now, origin),

@@ -126,7 +126,7 @@ fn unenforced(mesh: &Client, state: &State, report: &DockerStatus) -> Vec<String
     let describe = |(pod, interfaces): (String, String)| {
         format!(
             "network policy selects the container {pod}, but is not enforced on {interfaces}; disconnect the container from \
-             networks of other drivers, or create its meshwork network with --opt allow-policy-bypass=true"
+             networks of other drivers, or accept the gap by creating its meshwork network with --opt allow-policy-bypass=true"
         )
     };
     open.into_iter().filter(|(pod, _)| selected.contains(pod)).map(describe).collect()

@@ -46,10 +46,10 @@ impl Host {
     pub(crate) fn set_exposed(&mut self, mesh: &Mesh, exposed: bool) -> bool {
         match (std::mem::replace(&mut self.exposed, exposed), exposed) {
             (false, true) => {
-                mesh.own_event(EventKind::Exposed, "`meshctl node expose`: the overlay can reach the host")
+                mesh.own_event(EventKind::Exposed, "`meshctl node expose`: the overlay can reach the host");
             }
             (true, false) => {
-                mesh.own_event(EventKind::Hidden, "`meshctl node hide`: new overlay connections are refused")
+                mesh.own_event(EventKind::Hidden, "`meshctl node hide`: new overlay connections are refused");
             }
             _ => return false,
         }

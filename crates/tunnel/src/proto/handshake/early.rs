@@ -20,11 +20,15 @@ const BUFFER_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct EarlyInitiations(VecDeque<(Instant, Endpoint, Box<[u8]>)>);
 
 impl EarlyInitiations {
-    pub(crate) fn keep(&mut self, datagram: &[u8], from: Endpoint, now: Instant) {
+    /// Fails if an earlier initiation has waited in vain. The first is no drop, because every join begins with one.
+    pub(crate) fn keep(&mut self, datagram: &[u8], from: Endpoint, now: Instant) -> Result<(), Drop> {
+        let has_lost_one = self.0.len() >= MAX_BUFFERED
+            || self.0.iter().any(|(at, earlier, _)| earlier.address == from.address && now >= *at + BUFFER_TIMEOUT);
         if self.0.len() >= MAX_BUFFERED {
             self.0.pop_front();
         }
         self.0.push_back((now, from, datagram.into()));
+        if has_lost_one { Err(Drop::UnknownPeer) } else { Ok(()) }
     }
 }
 
@@ -36,8 +40,9 @@ impl Machine {
                 continue;
             }
             // An initiation that is buffered again keeps its original expiry.
-            if self.handle_handshake(&datagram, from, now) == Err(Drop::UnknownPeer)
-                && let Some((kept, ..)) = self.early.0.back_mut()
+            let buffered = self.early.0.len();
+            if self.handle_handshake(&datagram, from, now).is_ok()
+                && let Some((kept, ..)) = self.early.0.get_mut(buffered)
             {
                 *kept = at;
             }
@@ -73,7 +78,11 @@ mod tests {
     fn buffer_is_bounded_and_expires() {
         let (mut early, now) = (EarlyInitiations::default(), Instant::now());
         let from = Endpoint { address: "192.0.2.1:6783".parse().unwrap(), source: None, label: None };
-        (0..1000).for_each(|_| early.keep(&[1; 160], from, now));
+        assert_eq!(
+            [now, now + BUFFER_TIMEOUT].map(|at| early.keep(&[1; 160], from, at)),
+            [Ok(()), Err(Drop::UnknownPeer)]
+        );
+        assert_eq!((2..1000).filter(|_| early.keep(&[1; 160], from, now).is_err()).count(), 1000 - MAX_BUFFERED);
         assert_eq!(early.0.len(), MAX_BUFFERED);
         let mut pair = Pair::new(1, Faults::default());
         pair.nodes[0].machine.early = early;

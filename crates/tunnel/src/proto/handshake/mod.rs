@@ -36,8 +36,7 @@ impl Machine {
         let (identity, incarnation) = (self.config.identity.clone(), self.config.incarnation);
         let received = Received::read(header, datagram, &identity, incarnation, &self.secrets, seed)?;
         let Some(&id) = self.peers_by_key.get(&received.noise_key).and_then(|claimants| claimants.first()) else {
-            self.early.keep(datagram, from, now);
-            return Err(Drop::UnknownPeer);
+            return self.early.keep(datagram, from, now);
         };
         let index = self.random_index();
         let state = self.peers.get_mut(&id).ok_or(Drop::UnknownPeer)?;
