@@ -92,7 +92,7 @@ impl Neighbours {
         let (limit, alternative) = match count < MAX_HUB_LINKS {
             true => (
                 "its gossip state has no room to publish more",
-                "move pods, DNS records or services to other nodes, or ",
+                "move floating addresses, multicast receivers or advertised routes to other nodes, or ",
             ),
             false => ("that is the limit", ""),
         };
@@ -261,4 +261,30 @@ fn redirect(mesh: &Mesh, initiator: PeerId, address: SocketAddr) -> Redirect {
         (!endpoints.is_empty()).then_some(endpoints)
     };
     Redirect(mesh.gossip().view().refer(mesh.me(), initiator, &mut random::number, endpoints))
+}
+
+#[cfg(test)]
+mod tests {
+    use meshwork_wire::record::{GroupRecord, Groups};
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    #[test]
+    fn a_hub_without_room_to_publish_a_link_refuses_and_reports_it() {
+        let site = |byte| LinkInfo { peer: PeerId([byte; 16]), ours: false, inbound: true, named: true, alone: true };
+        let (held, retry) =
+            (Vec::from_iter((0..100).map(site)), ConnectionRequest { named: true, alone: true, insists: true });
+        for (groups, has_room) in [(0_u32, true), (2400, false)] {
+            let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+            for group in 0..groups {
+                mesh.gossip_mut().put::<Groups>(now, &group.to_be_bytes().into(), &GroupRecord::default()).unwrap();
+            }
+            let mut hub = Neighbours::new(now, &mesh);
+            hub.choice.set_capacity(mesh.gossip().link_capacity());
+            assert_eq!(hub.choice.knock(now, PeerId([200; 16]), retry, false, &held), has_room);
+            let fault = hub.capacity_fault(now, &Links::default());
+            assert_eq!(fault.is_some_and(|fault| fault.cause.contains("no room to publish")), !has_room);
+        }
+    }
 }

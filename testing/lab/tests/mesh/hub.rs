@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meshwork_api::dns::DnsRecordChange;
-use meshwork_api::model::{ConnectionState, Connections, PathKind, Paths, Status};
+use meshwork_api::model::{ConnectionState, Connections, PathKind, Paths};
 use meshwork_lab::topology::HOST_LINK;
 use meshwork_lab::{Host, Lab, Nat, Ping, Pod, Progress, eventually, figure, took};
 
@@ -98,28 +98,20 @@ fn pods_reach_each_other(sites: &[Host]) -> Vec<Pod> {
 }
 
 #[test]
-fn a_hub_admits_sites_above_its_link_limit_and_reports_when_it_cannot() {
+fn a_hub_admits_sites_above_its_link_limit_however_many_names_it_has() {
     let lab = lab("hubadmits", ORDINARY_LINKS + 1);
     let (hub, (last, others)) = (lab.host(1), lab.hosts().split_last().unwrap());
     start_hub(hub);
 
-    // A link must be published, so a hub whose gossip state is almost full has no room above the ordinary ones.
-    let change = |action: &str, number: usize| {
-        let (kind, data) = (Some("TXT".to_owned()), Some("x".repeat(250)));
+    // A link must be published in the 64 KB base map, in which these records must leave room.
+    for number in 0..80 {
+        let (kind, data) = (Some("TXT".to_owned()), Some("x".repeat(1000)));
         let record = DnsRecordChange { name: format!("n{number}"), kind, data, ttl_s: None };
-        hub.api().post::<_, DnsRecordChange>(&format!("/v1/dns/{action}"), &record)
-    };
-    let records = (0..1000).take_while(|number| change("add", *number).is_ok()).count();
-    assert!((100..1000).contains(&records), "{records}");
-    (0..20).for_each(|number| drop(change("remove", number).unwrap()));
+        hub.api().post::<_, DnsRecordChange>("/v1/dns/add", &record).unwrap();
+    }
     others[1..].iter().for_each(|host| host.start().unwrap());
     wait_long("the ordinary links", || links(hub) == usize::from(ORDINARY_LINKS));
     last.start().unwrap();
-    let reasons = || hub.get::<Status>("/v1/status").unwrap().reasons;
-    wait_long("the hub's report", || reasons().iter().any(|reason| reason.starts_with("refusing nodes")));
-    assert_eq!(links(last), 0);
-
-    (20..records / 2).for_each(|number| drop(change("remove", number).unwrap()));
     lab.wait_until_ready(TIMEOUT).unwrap();
     assert_eq!(links(hub), usize::from(ORDINARY_LINKS) + 1);
     wait_until_healthy(hub);
