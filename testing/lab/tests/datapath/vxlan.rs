@@ -286,7 +286,8 @@ fn only_the_blocks_with_pods_keep_the_vxlan_path_of_an_unreachable_peer() {
 
 fn wait_for_interface(host: &Host, from: &Pod, to: IpAddr, prefix: &str) {
     eventually(DEADLINE, &format!("a route to {to} through {prefix}"), || {
-        let name = native::interface(host, from.ipv4()?, to)?;
+        // There is no route while the address is still a free one of this host.
+        let name = native::interface(host, from.ipv4()?, to).unwrap_or_else(|error| error.to_string());
         Ok(if name.starts_with(prefix) { Progress::Done(()) } else { Progress::Missing(name) })
     })
     .unwrap();
