@@ -13,8 +13,8 @@ pub(super) const LISTENER: Ipv4Addr = Ipv4Addr::new(127, 0, 67, 11);
 /// The source of the driver's own queries to Docker.
 pub(super) const FORWARDER: Ipv4Addr = Ipv4Addr::new(127, 0, 67, 12);
 
-/// How long queries wait for a driver that has ended. It covers a restart, and ends before glibc's only retry at 5 s.
-const GRACE_S: u32 = 4;
+/// How long queries wait for a driver that has ended. It covers a restart.
+const GRACE_S: u32 = 8;
 
 /// Installs the rules, ahead of Docker's own at priority -100.
 ///

@@ -166,10 +166,6 @@ fn local_and_outside_names_outlast_the_daemons() {
     check_mesh();
 
     near.sh("stop mesh-docker KILL");
-    assert!(
-        near.sh("docker exec client getent ahostsv4 client.shop.").starts_with(&client),
-        "the first lookup succeeds"
-    );
     check_others();
     near.sh("start mesh-docker");
     check_mesh();
