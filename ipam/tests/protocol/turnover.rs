@@ -317,3 +317,24 @@ fn a_removal_that_a_power_cut_interrupts_at_any_point_is_completed() {
     }
     assert!(interrupted > 1);
 }
+
+#[test]
+fn the_blocks_that_a_revoked_peer_reclaimed_return_once_their_former_owner_is_removed_again() {
+    let mut world = mesh(4, Settings::AVAILABLE);
+    world.destroy(0);
+    world.run_for(35);
+    remove(&mut world, 1, 0).unwrap();
+    world.destroy(1);
+    let distrust = Distrust::new([world.id(1)].into(), [], 1);
+    for node in [2, 3] {
+        world.nodes[node].ipam.as_mut().unwrap().set_distrust(distrust.clone());
+    }
+    world.update_all_members();
+    world.run_for(35);
+    for peer in [1, 0] {
+        assert!(owned(&world, &[2, 3]) < RANGE_SIZE);
+        remove(&mut world, 2, peer).unwrap();
+        world.run_for(35);
+    }
+    assert_eq!((owned(&world, &[2, 3]), world.fault()), (RANGE_SIZE, None));
+}

@@ -31,6 +31,8 @@ pub(super) struct Run<'a> {
     pub(super) network: &'a Network,
     pub(super) nodes: Vec<Node<'a>>,
     runtimes: Vec<Runtime<'a>>,
+    /// The IDs of the machines that have been replaced.
+    pub(super) departed: Mutex<Vec<String>>,
     has_ended: AtomicBool,
     /// Held during a trace, whose temporary kernel objects must not enter an inventory.
     is_tracing: Mutex<bool>,
@@ -49,6 +51,7 @@ pub(super) fn run(options: &Options, plan: Plan, directory: &Path) -> Result<Out
         network: &network,
         nodes: nodes.collect::<Result<_>>()?,
         runtimes: plan.numbers().map(|number| Runtime::new(&network.lab, number, plan, recorder)).collect(),
+        departed: Mutex::default(),
         has_ended: AtomicBool::new(false),
         is_tracing: Mutex::new(false),
     };

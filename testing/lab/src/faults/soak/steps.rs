@@ -215,8 +215,20 @@ impl Run<'_> {
         if step.action != Action::LeaveAndJoin || node.is_released() {
             self.insist(step, || sponsor.host.meshctl(&["peer", "remove", id, "--wait"]))?;
         }
+        if step.action == Action::Revoke {
+            self.insist(step, || self.repeat_undone_removals(sponsor))?;
+        }
+        lock(&self.departed).push(id.to_owned());
         // A rotation would exclude a machine that has not joined yet.
         self.insist(step, || node.fault().map_or(Ok(()), |fault| Err(Error::Unproven(fault))))
+    }
+
+    /// A revocation undoes the peer's removals, so the manual has the operator repeat those of machines that are really gone.
+    fn repeat_undone_removals(&self, sponsor: &super::node::Node<'_>) -> Result<()> {
+        let (ipam, departed) = (sponsor.get("/v1/ipam")?.to_string(), lock(&self.departed).clone());
+        let remove = |id: &String| sponsor.host.meshctl(&["peer", "remove", id, "--wait"]).map(drop);
+        // They may be each other's witnesses, so all are tried.
+        Vec::from_iter(departed.iter().filter(|id| ipam.contains(*id)).map(remove)).into_iter().collect()
     }
 
     /// A machine that joins during a rotation is cut off, so the next change of membership waits for its end.
