@@ -266,7 +266,7 @@ enum Command {
         #[arg(long, value_enum, value_delimiter = ',', value_name = "PARTS")]
         only: Vec<bench::Workload>,
         /// Number of rounds; the median is reported.
-        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
+        #[arg(long, default_value_t = 11, value_parser = clap::value_parser!(u16).range(1..=99))]
         rounds: u16,
         /// Name of the lab.
         #[arg(long, value_name = "LAB", default_value = "bench")]

@@ -4,7 +4,7 @@
 //! not measured. Data in flight is declared lost after a timeout.
 
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{self, IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::{self, Thread};
@@ -57,6 +57,30 @@ pub(super) fn datagram_rate(
         sent.and(received).map_err(Error::io(format!("send datagrams to {target}")))?;
         Ok(bytes as f64 / shape.datagram as f64 / duration.as_secs_f64())
     })
+}
+
+/// Sends small datagrams without a window, and returns how many an ordinary socket receives per second.
+pub(super) fn unpaced_rate(from: &Namespace, to: &Namespace, address: IpAddr, duration: Duration) -> Result<f64> {
+    let receiver = to.run(|| net::UdpSocket::bind((address, 0)))?;
+    let rate = from.run(|| {
+        let (sender, receiver) = (net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?, receiver?);
+        sender.connect(receiver.local_addr()?)?;
+        receiver.set_read_timeout(Some(LOSS_TIMEOUT))?;
+        let (begun, mut arrived) = (Instant::now(), 0);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                while begun.elapsed() < duration {
+                    arrived += u32::from(receiver.recv(&mut [0; SMALL.datagram]).is_ok());
+                }
+            });
+            while begun.elapsed() < duration {
+                sender.send(&[0; SMALL.datagram])?;
+            }
+            io::Result::Ok(())
+        })?;
+        Ok(f64::from(arrived) / duration.as_secs_f64())
+    })?;
+    rate.map_err(Error::io(format!("send datagrams to {address}")))
 }
 
 pub(super) fn socket(namespace: &Namespace) -> Result<UdpSocket> {

@@ -4,6 +4,8 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Datapath {
     Meshwork,
+    /// Tailscale's fork of wireguard-go, the fastest other tunnel.
+    Tailscale,
     WireguardGo,
     Boringtun,
     Nebula,
@@ -14,8 +16,9 @@ pub(super) enum Datapath {
 }
 
 impl Datapath {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Meshwork,
+        Self::Tailscale,
         Self::WireguardGo,
         Self::Boringtun,
         Self::Nebula,
@@ -26,12 +29,14 @@ impl Datapath {
     ];
 
     /// The other userspace encrypted tunnels.
-    pub(super) const BASELINES: [Self; 4] = [Self::WireguardGo, Self::Boringtun, Self::Nebula, Self::Tinc];
+    pub(super) const BASELINES: [Self; 5] =
+        [Self::Tailscale, Self::WireguardGo, Self::Boringtun, Self::Nebula, Self::Tinc];
 
     pub(super) const fn shown(self) -> &'static str {
         match self {
             Self::Meshwork => "Meshwork, encrypted",
-            Self::WireguardGo => "wireguard-go",
+            Self::Tailscale => "Tailscale's fork",
+            Self::WireguardGo => "upstream wireguard-go",
             Self::Boringtun => "boringtun",
             Self::Nebula => "nebula",
             Self::Tinc => "tinc",

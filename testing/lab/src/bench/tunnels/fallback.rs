@@ -1,11 +1,12 @@
 //! `meshlab bench --tcp-fallback`: compares a relay that is reached over TCP with the same relay reached over UDP.
 
+use std::time::Duration;
+
 use meshwork_api::model::{PathKind, PathsReport};
 
-use crate::bench::tunnels::measure::{Endpoints, SHORT_SECONDS};
-use crate::bench::tunnels::results::{Metric, percentile};
+use crate::bench::tunnels::measure::Endpoints;
+use crate::bench::tunnels::results::percentile;
 use crate::error::{Error, Result};
-use crate::host::pod::Pod;
 use crate::lab::Lab;
 use crate::net::topology::LabName;
 use crate::{interrupt, say};
@@ -16,6 +17,7 @@ const SERVER: u16 = 2;
 const UDP_CLIENT: u16 = 3;
 /// Without any UDP.
 const TCP_CLIENT: u16 = 4;
+const SAMPLE: Duration = Duration::from_secs(1);
 
 /// Measures one TCP stream in each direction on both paths, and prints the median ratios.
 ///
@@ -38,7 +40,7 @@ pub fn run(name: &str, rounds: usize) -> Result<()> {
     {
         let mut ratios = Vec::new();
         for round in 1..=rounds {
-            let [udp, tcp] = pairs.map(|(from, to)| throughput(&lab, from, to));
+            let [udp, tcp] = pairs.map(|(from, to)| Endpoints::between(from, to)?.throughput(SAMPLE));
             let (udp, tcp) = (udp?, tcp?);
             say!("{direction}, round {round}: UDP relay {udp:.2} Gbit/s, TCP relay {tcp:.2} Gbit/s");
             check_path(&lab, UDP_CLIENT)?;
@@ -48,12 +50,6 @@ pub fn run(name: &str, rounds: usize) -> Result<()> {
         say!("{direction}: TCP relay / UDP relay = {:.2} (target 0.3)", percentile(ratios, 50).unwrap_or_default());
     }
     lab.down()
-}
-
-fn throughput(lab: &Lab, from: &Pod, to: &Pod) -> Result<f64> {
-    let (address, log) = (to.ipv4()?, lab.name().directory().join("iperf3.log"));
-    let endpoints = Endpoints { from: from.namespace(), to: to.namespace(), address, log };
-    Ok(endpoints.tcp(1, SHORT_SECONDS, Metric::Streams)?.first().map_or(0.0, |(_, speed)| *speed))
 }
 
 fn check_path(lab: &Lab, client: u16) -> Result<()> {

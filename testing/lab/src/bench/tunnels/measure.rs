@@ -2,23 +2,23 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::slice;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::bench::tunnels::bulk;
 use crate::bench::tunnels::results::{Metric, Samples, Workload, percentile};
+use crate::bench::tunnels::{bulk, tcp};
 use crate::error::{Error, Result};
+use crate::host::pod::Pod;
 use crate::net::namespace::Namespace;
-use crate::traffic::iperf::Iperf;
 use crate::traffic::ping::Ping;
 
-/// Long enough to amortise slow start, short enough for machine load to be steady within a round.
-pub(super) const TCP_SECONDS: u32 = 5;
-/// Duration of secondary or low-variance measurements.
-pub(super) const SHORT_SECONDS: u32 = 3;
+/// Short samples in many rounds follow the machine's load more closely than long ones.
+pub(super) const SAMPLE: Duration = Duration::from_millis(250);
+/// Long enough for the flow cache to attach to a busy link.
+pub(super) const WARM_UP: Duration = Duration::from_millis(1500);
 pub(super) const STREAMS: u32 = 4;
-pub(super) const PINGS: u32 = 200;
+pub(super) const PINGS: u32 = 20;
 /// At shorter intervals ping busy-waits, which takes a core from the tunnel.
 const PING_EVERY: Duration = Duration::from_millis(10);
 /// How long background load is sampled.
@@ -28,46 +28,53 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The two ends of a measurement.
 #[derive(Debug)]
-pub(super) struct Endpoints<'a> {
-    pub(super) from: &'a Namespace,
-    pub(super) to: &'a Namespace,
+pub(super) struct Endpoints {
+    pub(super) from: Namespace,
+    pub(super) to: Namespace,
     /// The receiver's address.
     pub(super) address: IpAddr,
-    /// The iperf3 server's log file.
-    pub(super) log: PathBuf,
 }
 
-impl Endpoints<'_> {
+impl Endpoints {
+    /// Connects two pods over IPv4.
+    pub(super) fn between(from: &Pod, to: &Pod) -> Result<Self> {
+        Ok(Self { from: from.namespace().clone(), to: to.namespace().clone(), address: to.ipv4()? })
+    }
+
+    /// Selects the common congestion control and sends traffic that is not counted.
+    pub(super) fn warm_up(&self) -> Result<()> {
+        tcp::set_congestion(&self.from, tcp::CONGESTION)?;
+        self.throughput(WARM_UP)?;
+        self.drain()
+    }
+
+    /// Waits for a ping to pass the queued packets, which would otherwise take CPU time from the next sample.
+    pub(super) fn drain(&self) -> Result<()> {
+        Ping::to(self.address).run(&self.from).map(drop)
+    }
+
     /// Runs one workload.
     pub(super) fn measure(&self, workload: Workload) -> Result<Samples> {
-        // Warm up: the first packets may trigger path setup.
-        Ping::to(self.address).count(10).run(self.from)?;
         match workload {
             Workload::Ping => self.round_trips(PINGS, [Metric::MedianRoundTrip, Metric::TailRoundTrip]),
-            Workload::Tcp => self.tcp(1, TCP_SECONDS, Metric::Tcp),
-            Workload::Streams => self.tcp(STREAMS, TCP_SECONDS, Metric::Streams),
+            Workload::Tcp => self.tcp(1, SAMPLE, Metric::Tcp),
+            Workload::Streams => self.tcp(STREAMS, SAMPLE, Metric::Streams),
             Workload::Udp => self.packets(),
             Workload::Quic => self.quic(),
-            Workload::Ipv6 => self.tcp(1, SHORT_SECONDS, Metric::Ipv6Overlay),
-            Workload::Loss => self.tcp(1, TCP_SECONDS, Metric::Lossy),
-            Workload::Reorder => self.tcp(1, TCP_SECONDS, Metric::Reordered),
+            Workload::Ipv6 => self.tcp(1, SAMPLE, Metric::Ipv6Overlay),
+            Workload::Loss => self.tcp(1, 2 * SAMPLE, Metric::Lossy),
+            Workload::Reorder => self.tcp(1, 2 * SAMPLE, Metric::Reordered),
             Workload::Flood | Workload::Moves => Ok(Samples::new()),
         }
     }
 
-    /// Measures one TCP stream over an IPv6 underlay.
-    pub(super) fn ipv6_underlay(&self) -> Result<Samples> {
-        Ping::to(self.address).count(10).run(self.from)?;
-        self.tcp(1, SHORT_SECONDS, Metric::Ipv6Underlay)
-    }
-
-    /// Measures one TCP stream while the caller generates background load.
-    pub(super) fn beside(&self, measure: Metric) -> Result<Samples> {
-        self.tcp(1, TCP_SECONDS, measure)
+    /// Returns the Gbit/s of one TCP stream.
+    pub(super) fn throughput(&self, duration: Duration) -> Result<f64> {
+        Ok(tcp::transfer(slice::from_ref(self), 1, duration)?.gigabits_per_second)
     }
 
     pub(super) fn round_trips(&self, count: u32, [median, tail]: [Metric; 2]) -> Result<Samples> {
-        let times = Ping::to(self.address).count(count).every(PING_EVERY).round_trips(self.from)?;
+        let times = Ping::to(self.address).count(count).every(PING_EVERY).round_trips(&self.from)?;
         let at = |percent| {
             let silent = || Error::Unproven(format!("no ping reply from {} in {}", self.address, self.from.name()));
             percentile(times.clone(), percent).ok_or_else(silent)
@@ -75,21 +82,17 @@ impl Endpoints<'_> {
         Ok(vec![(median, at(50)?), (tail, at(99)?)])
     }
 
-    pub(super) fn tcp(&self, streams: u32, seconds: u32, measure: Metric) -> Result<Samples> {
-        let _server = Iperf::serve(self.to, &self.log)?;
-        let before = busy_seconds()?;
-        let measured = Iperf::send_streams(self.from, self.address, streams, seconds)?;
-        let busy = busy_seconds()? - before;
-        let speed = (measure, measured.bits_per_second / 1e9);
-        let cpu = (Metric::TcpCpu, busy / (measured.bytes / 1e9));
+    pub(super) fn tcp(&self, streams: u32, duration: Duration, measure: Metric) -> Result<Samples> {
+        let measured = tcp::transfer(slice::from_ref(self), streams, duration)?;
+        self.drain()?;
+        let speed = (measure, measured.gigabits_per_second);
+        let cpu = (Metric::TcpCpu, measured.cpu_seconds_per_gigabyte);
         Ok(if measure == Metric::Tcp { vec![speed, cpu] } else { vec![speed] })
     }
 
     fn packets(&self) -> Result<Samples> {
-        let _server = Iperf::serve(self.to, &self.log)?;
-        let datagrams = Iperf::flood(self.from, self.address, SHORT_SECONDS)?;
-        let arrived = datagrams.sent.saturating_sub(datagrams.lost);
-        let flooded = (Metric::Packets, arrived as f64 / f64::from(SHORT_SECONDS) / 1e3);
+        let flooded = (Metric::Packets, bulk::unpaced_rate(&self.from, &self.to, self.address, SAMPLE)? / 1e3);
+        self.drain()?;
         Ok(vec![flooded, (Metric::Paced, self.stream(bulk::SMALL)? / 1e3)])
     }
 
@@ -100,7 +103,7 @@ impl Endpoints<'_> {
 
     /// Returns the datagrams received per second.
     fn stream(&self, shape: bulk::Shape) -> Result<f64> {
-        bulk::datagram_rate(shape, self.from, self.to, self.address, Duration::from_secs(SHORT_SECONDS.into()))
+        bulk::datagram_rate(shape, &self.from, &self.to, self.address, SAMPLE)
     }
 }
 
@@ -114,7 +117,7 @@ pub(super) fn background_load() -> Result<f64> {
 }
 
 /// Returns the non-idle CPU seconds since boot, summed over all CPUs.
-fn busy_seconds() -> Result<f64> {
+pub(super) fn busy_seconds() -> Result<f64> {
     let stat = fs::read_to_string("/proc/stat").map_err(Error::io("read /proc/stat"))?;
     let ticks = parse_busy(&stat).ok_or_else(|| Error::Unproven("/proc/stat has no aggregate cpu line".into()))?;
     Ok(ticks / TICKS_PER_SECOND)

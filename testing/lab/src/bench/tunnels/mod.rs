@@ -1,9 +1,9 @@
-//! `meshlab bench`: compares Meshwork with other tunnels on one fabric.
+//! `meshlab bench`: compares Meshwork with other tunnels.
 //!
 //! Absolute results depend on the machine, so ratios are computed per round and the median is reported. Baselines run
-//! between plain pods on the same hosts, each in its fastest documented configuration. Two more hosts measure the VXLAN
+//! between plain pods in a second lab, each in its fastest documented configuration. Two more hosts measure the VXLAN
 //! path and path switching, and two IPv6-only hosts measure an IPv6 underlay. Each workload runs on all datapaths
-//! before the next starts.
+//! in rotating order before the next starts.
 
 mod baselines;
 mod bulk;
@@ -16,26 +16,26 @@ pub mod native;
 mod plot;
 mod report;
 mod results;
+mod tcp;
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use meshwork_api::model::PathKind;
 use meshwork_sys::udp::UdpSocket;
 
-use crate::bench::tunnels::baselines::{Baselines, HOST_FLAGS};
+use crate::bench::tunnels::baselines::Baselines;
 use crate::bench::tunnels::datapath::Datapath;
 use crate::bench::tunnels::flood::Flood;
-use crate::bench::tunnels::measure::Endpoints;
+use crate::bench::tunnels::measure::{Endpoints, SAMPLE};
 use crate::bench::tunnels::report::Report;
-use crate::bench::tunnels::results::{Metric, Round, Samples, Shown};
+use crate::bench::tunnels::results::{Metric, Round, Samples, Shown, rotated};
 use crate::error::{Error, Result};
 use crate::host::pod::Pod;
 use crate::interrupt;
 use crate::lab::Lab;
 use crate::net::link::Link;
-use crate::net::namespace::Namespace;
 use crate::net::topology::{HOST_LINK, HostNumber, LabName};
 use crate::say;
 use crate::traffic::iperf::Datagrams;
@@ -49,8 +49,11 @@ const UNENCRYPTED: [u16; 2] = [3, 4];
 const IPV6: [u16; 2] = [5, 6];
 /// Loss or reordering rate of an impaired link.
 const IMPAIRED_PERCENT: f64 = 1.0;
-/// Datapaths measured on impaired links.
-const CONTENDERS: [Datapath; 2] = [Datapath::Meshwork, Datapath::WireguardGo];
+/// Datapaths measured on impaired links and an IPv6 underlay.
+const CONTENDERS: [Datapath; 2] = [Datapath::Meshwork, Datapath::Tailscale];
+/// Datapaths measured with several streams and over IPv6. The slower tunnels are left out to save time.
+const FASTEST: [Datapath; 5] =
+    [Datapath::Meshwork, Datapath::Tailscale, Datapath::MeshworkVxlan, Datapath::Vxlan, Datapath::Routing];
 /// The daemons' UDP port.
 const PORT: u16 = 6783;
 /// Datagram rate and duration of the path switching test: enough for 100 switches.
@@ -86,8 +89,10 @@ pub fn run(plan: &Plan<'_>) -> Result<()> {
     let background_load = measure::background_load()?;
     let lab = lab(plan.name)?;
     let pods = Pods::attach(&lab)?;
-    let mut testbed =
-        Testbed { lab: &lab, pods, baselines: Baselines::set_up(&lab, plan.cache, &Datapath::BASELINES)? };
+    let plain = plain_lab(&companion(plan.name, "base")?)?;
+    let baselines = Baselines::set_up(&plain, plan.cache, &Datapath::BASELINES)?;
+    let mut testbed = Testbed { lab: &lab, pods, baselines, turn: 0 };
+    testbed.warm_up()?;
     let mut rounds = Vec::new();
     for number in 1..=plan.rounds {
         say!("round {number} of {}", plan.rounds);
@@ -103,7 +108,20 @@ pub fn run(plan: &Plan<'_>) -> Result<()> {
         write(&results.with_extension("svg"), &plot::render(&rounds))?;
     }
     drop(testbed);
+    plain.down()?;
     lab.down()
+}
+
+/// Names a further lab of the benchmark `name`, and makes signals end it. `role` has at most four letters.
+fn companion(name: &str, role: &str) -> Result<LabName> {
+    let companion = LabName::new(&format!("{role}{name:.12}"))?;
+    interrupt::end_lab_on_signal(&companion)?;
+    Ok(companion)
+}
+
+/// Builds two hosts for baselines.
+fn plain_lab(name: &LabName) -> Result<Lab> {
+    Lab::build(name.as_str())?.hosts(2).without_daemons()
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
@@ -113,7 +131,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
 /// Builds the lab. IPv6-only hosts join through the IPv6 address of `h1`.
 fn lab(name: &str) -> Result<Lab> {
     let [.., last] = IPV6;
-    let mut builder = Lab::build(name)?.hosts(last).flags(1, HOST_FLAGS).flags(2, HOST_FLAGS);
+    let mut builder = Lab::build(name)?.hosts(last);
     for host in UNENCRYPTED {
         builder = builder.flags(host, &["--encryption", "off"]);
     }
@@ -155,9 +173,21 @@ struct Testbed<'a> {
     lab: &'a Lab,
     pods: Pods,
     baselines: Baselines<'a>,
+    /// Completed rounds, which determine the order of the datapaths.
+    turn: usize,
 }
 
 impl Testbed<'_> {
+    fn warm_up(&mut self) -> Result<()> {
+        for datapath in Datapath::ALL {
+            if self.baselines.has(datapath) {
+                let outcome = self.endpoints(datapath, false)?.warm_up();
+                outcome.or_else(|error| self.fail(datapath, error))?;
+            }
+        }
+        Endpoints::between(&self.pods.ipv6[0], &self.pods.ipv6[1])?.warm_up()
+    }
+
     fn round(&mut self, parts: &[Workload]) -> Result<Round> {
         let mut round = Round::default();
         self.baselines.restore()?;
@@ -171,18 +201,20 @@ impl Testbed<'_> {
                     self.on_impaired_link(&mut round, workload, &Link::default().reorder(IMPAIRED_PERCENT))?;
                 }
                 Workload::Flood => self.under_flood(&mut round)?,
+                Workload::Streams => self.workload(&mut round, workload, &FASTEST)?,
                 Workload::Ipv6 => {
-                    self.workload(&mut round, workload, &Datapath::ALL)?;
+                    self.workload(&mut round, workload, &FASTEST)?;
                     self.over_ipv6(&mut round)?;
                 }
                 _ => self.workload(&mut round, workload, &Datapath::ALL)?,
             }
         }
+        self.turn += 1;
         Ok(round)
     }
 
     fn workload(&mut self, round: &mut Round, workload: Workload, datapaths: &[Datapath]) -> Result<()> {
-        for &datapath in datapaths {
+        for &datapath in rotated(datapaths, self.turn) {
             if self.baselines.has(datapath) {
                 let found = self.endpoints(datapath, workload == Workload::Ipv6)?.measure(workload);
                 self.note(round, &format!("{workload:?}"), datapath, found)?;
@@ -194,20 +226,26 @@ impl Testbed<'_> {
     fn on_impaired_link(&mut self, round: &mut Round, workload: Workload, link: &Link) -> Result<()> {
         let [.., last] = ENCRYPTED;
         self.lab.link(last, link)?;
+        self.baselines.lab().link(last, link)?;
         self.workload(round, workload, &CONTENDERS)?;
         self.lab.link(last, &Link::default())?;
+        self.baselines.lab().link(last, &Link::default())?;
         self.baselines.restore()
     }
 
     fn over_ipv6(&mut self, round: &mut Round) -> Result<()> {
-        let [from, to] = &self.pods.ipv6;
-        let ours = self.between([from.namespace(), to.namespace()], to.ipv4()?).ipv6_underlay();
-        self.note(round, "IPv6 outer", Datapath::Meshwork, ours)?;
-        let baseline = Datapath::WireguardGo;
-        match self.baselines.over_ipv6(|| self.endpoints(baseline, false)?.ipv6_underlay()).transpose() {
-            Some(found) => self.note(round, "IPv6 outer", baseline, found),
-            None => Ok(()),
+        let measure = |ends: Endpoints| ends.tcp(1, SAMPLE, Metric::Ipv6Underlay);
+        for datapath in rotated(CONTENDERS, self.turn) {
+            let found = if datapath.is_ours() {
+                Some(measure(Endpoints::between(&self.pods.ipv6[0], &self.pods.ipv6[1])?))
+            } else {
+                self.baselines.over_ipv6(|| measure(self.baselines.endpoints(datapath, false))).transpose()
+            };
+            if let Some(found) = found {
+                self.note(round, "IPv6 outer", datapath, found)?;
+            }
         }
+        Ok(())
     }
 
     /// Floods the receiving host on the daemon's port and, as a control, on an unread socket.
@@ -219,9 +257,10 @@ impl Testbed<'_> {
         let (secret, [address, _]) = (receiver.key_id()?, receiver.underlay());
         // Disable GSO so that the flood arrives as individual packets.
         flooder.exec(["ip", "link", "set", HOST_LINK, "gso_max_segs", "1"])?;
-        for (port, measure) in [(PORT, Metric::Flooded), (unread.local_address().port(), Metric::FloodedElsewhere)] {
+        let ports = [(PORT, Metric::Flooded), (unread.local_address().port(), Metric::FloodedElsewhere)];
+        for (port, measure) in rotated(ports, self.turn) {
             let flood = Flood::begin(flooder.namespace(), (address, port).into(), secret)?;
-            let found = self.endpoints(Datapath::Meshwork, false)?.beside(measure);
+            let found = self.endpoints(Datapath::Meshwork, false)?.tcp(1, SAMPLE, measure);
             say!("  flooded port {port} with {:.0} datagrams/s", flood.rate());
             drop(flood);
             self.note(round, "Flood", Datapath::Meshwork, found)?;
@@ -229,7 +268,7 @@ impl Testbed<'_> {
         flooder.exec(["ip", "link", "set", HOST_LINK, "gso_max_segs", "65535"]).map(drop)
     }
 
-    /// Records a result. A failing baseline is dropped from the run, but a Meshwork failure aborts it.
+    /// Records a result.
     fn note(&mut self, round: &mut Round, workload: &str, datapath: Datapath, found: Result<Samples>) -> Result<()> {
         match found {
             Ok(found) => {
@@ -237,24 +276,24 @@ impl Testbed<'_> {
                 round.note(datapath, found);
                 Ok(())
             }
-            Err(error) if datapath.is_ours() => Err(error),
-            Err(error) => self.baselines.skip(datapath, error),
+            Err(error) => self.fail(datapath, error),
         }
     }
 
+    /// A failing baseline is dropped from the run, but a Meshwork failure aborts it.
+    fn fail(&mut self, datapath: Datapath, error: Error) -> Result<()> {
+        if datapath.is_ours() { Err(error) } else { self.baselines.skip(datapath, error) }
+    }
+
     /// Returns the endpoints of a datapath, from the first host to the second.
-    fn endpoints(&self, datapath: Datapath, ipv6: bool) -> Result<Endpoints<'_>> {
+    fn endpoints(&self, datapath: Datapath, ipv6: bool) -> Result<Endpoints> {
         let [from, to] = match datapath {
             Datapath::Meshwork => &self.pods.encrypted,
             Datapath::MeshworkVxlan => &self.pods.unencrypted,
-            _ => return Ok(self.between(self.baselines.pods(), self.baselines.address(datapath, ipv6))),
+            _ => return Ok(self.baselines.endpoints(datapath, ipv6)),
         };
         let address = if ipv6 { to.ipv6()? } else { to.ipv4()? };
-        Ok(self.between([from.namespace(), to.namespace()], address))
-    }
-
-    fn between<'a>(&self, [from, to]: [&'a Namespace; 2], address: IpAddr) -> Endpoints<'a> {
-        Endpoints { from, to, address, log: self.lab.name().directory().join("iperf3.log") }
+        Ok(Endpoints { address, ..Endpoints::between(from, to)? })
     }
 
     fn switch_path(&self) -> Result<(Datagrams, u32)> {

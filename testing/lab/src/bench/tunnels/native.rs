@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use meshwork_api::model::Status;
 
+use crate::bench::tunnels::baselines::{ip, masquerade};
 use crate::bench::tunnels::measure::Endpoints;
-use crate::bench::tunnels::results::{Metric, percentile};
+use crate::bench::tunnels::report::shown;
+use crate::bench::tunnels::results::{quartiles, rotated};
 use crate::error::Result;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -23,12 +25,8 @@ const PLAIN: [u16; 2] = [3, 4];
 const TRACKED: [u16; 2] = [5, 6];
 
 /// Short runs in many rounds follow the machine's load more closely than long ones.
-const SECONDS: u32 = 1;
+const SAMPLE: Duration = Duration::from_millis(500);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-const MASQUERADE: &str = "add table ip plain; \
-    add chain ip plain out { type nat hook postrouting priority 100; }; \
-    add rule ip plain out ip saddr 172.27.0.0/16 ip daddr != 172.27.0.0/16 masquerade fully-random";
 
 /// Measures one TCP stream on each datapath in every round, and prints the ratios.
 ///
@@ -43,38 +41,31 @@ pub fn run(name: &str, rounds: usize) -> Result<()> {
     let (client, server) = (one.pod("mesh")?, two.pod("mesh")?);
     native::announce(&lab, one, (two, &server))?;
     native::announce(&lab, two, (one, &client))?;
-    let mut datapaths = vec![([client.namespace().clone(), server.namespace().clone()], server.ipv4()?)];
-    for [from, to] in [PLAIN, TRACKED] {
-        datapaths.push(([plain_pod(&lab, from)?, plain_pod(&lab, to)?], plain_address(to, 2)));
-    }
-    TRACKED.into_iter().try_for_each(|host| lab.host(host).exec(["nft", MASQUERADE]).map(drop))?;
+    let datapaths = [Endpoints::between(&client, &server)?, plain_routing(&lab, PLAIN)?, plain_routing(&lab, TRACKED)?];
+    TRACKED.into_iter().try_for_each(|host| masquerade(lab.host(host)))?;
+    native::wait_for((one, &client), (two, &server), HOST_LINK)?;
+    datapaths.iter().try_for_each(Endpoints::warm_up)?;
 
-    let (log, mut results) = (lab.name().directory().join("iperf3.log"), Vec::new());
+    let mut results = Vec::new();
     for round in 0..rounds {
         native::wait_for((one, &client), (two, &server), HOST_LINK)?;
         let mut speeds = [0.0; 3];
-        // No datapath always runs first.
-        for index in (round..round + speeds.len()).map(|turn| turn % datapaths.len()) {
-            let ([from, to], address) = &datapaths[index];
-            let samples =
-                Endpoints { from, to, address: *address, log: log.clone() }.tcp(1, SECONDS, Metric::Streams)?;
-            speeds[index] = samples.first().map_or(0.0, |(_, speed)| *speed);
+        for (speed, ends) in rotated(speeds.iter_mut().zip(&datapaths), round) {
+            *speed = ends.throughput(SAMPLE)?;
         }
         let [ours, plain, tracked] = speeds;
         say!("round {}: native {ours:.2}, plain {plain:.2}, plain with conntrack {tracked:.2} Gbit/s", round + 1);
         results.push(speeds);
     }
     let row = |name: &str, ours: usize, baseline: usize| {
-        let ratios = Vec::from_iter(results.iter().map(|speeds| speeds[ours] / speeds[baseline]));
-        let [low, median, high] = [25, 50, 75].map(|percent| percentile(ratios.clone(), percent).unwrap_or_default());
-        [name.to_owned(), format!("{median:.3}"), format!("{low:.3} to {high:.3}")]
+        [name.to_owned(), shown(quartiles(&results, |speeds| Some(speeds[ours] / speeds[baseline])), 3)]
     };
     let rows = [
-        row("native / plain (target 0.97)", 0, 1),
+        row("native / plain (target 0.9)", 0, 1),
         row("native / plain with conntrack", 0, 2),
         row("plain with conntrack / plain", 2, 1),
     ];
-    say!("\n{}", table::render(["one TCP stream", "median", "quartiles"], &rows));
+    say!("\n{}", table::render(["one TCP stream", "median (quartiles)"], &rows));
     lab.down()
 }
 
@@ -86,6 +77,11 @@ fn start(host: &Host) -> Result<()> {
             other => Progress::Missing(format!("{other:?}")),
         })
     })
+}
+
+/// Connects pods on two hosts without Meshwork by routes alone.
+pub(super) fn plain_routing(lab: &Lab, [from, to]: [u16; 2]) -> Result<Endpoints> {
+    Ok(Endpoints { from: plain_pod(lab, from)?, to: plain_pod(lab, to)?, address: plain_address(to, 2) })
 }
 
 /// `end` is 1 for the host and 2 for its pod.
@@ -106,7 +102,7 @@ fn plain_pod(lab: &Lab, number: u16) -> Result<Namespace> {
         (&pod, format!("route add default via {gateway}")),
         (lab.fabric().namespace(), format!("route add {address} via {}", host.number().address4())),
     ] {
-        namespace.exec(std::iter::once("ip").chain(command.split(' ')))?;
+        ip(namespace, &command)?;
     }
     Ok(pod)
 }

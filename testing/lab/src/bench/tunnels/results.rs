@@ -110,6 +110,36 @@ pub(super) fn median(rounds: &[Round], of: impl Fn(&Round) -> Option<f64>) -> Op
     percentile(rounds.iter().filter_map(of).collect(), 50)
 }
 
+/// Returns the quartiles over the rounds that have a value.
+pub(super) fn quartiles<R>(rounds: &[R], of: impl Fn(&R) -> Option<f64>) -> Option<Quartiles> {
+    let values: Vec<_> = rounds.iter().filter_map(of).collect();
+    let at = |percent| percentile(values.clone(), percent);
+    Some(Quartiles { lower: at(25)?, median: at(50)?, upper: at(75)? })
+}
+
+/// Displays as `median (lower to upper)`, with the formatter's precision.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Quartiles {
+    lower: f64,
+    pub(super) median: f64,
+    upper: f64,
+}
+
+impl fmt::Display for Quartiles {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { lower, median, upper }, digits) = (self, formatter.precision().unwrap_or(2));
+        write!(formatter, "{median:.digits$} ({lower:.digits$} to {upper:.digits$})")
+    }
+}
+
+/// Returns the contenders in their order for a round, so that none always runs first.
+pub(super) fn rotated<T>(contenders: impl IntoIterator<Item = T>, round: usize) -> Vec<T> {
+    let mut order: Vec<_> = contenders.into_iter().collect();
+    let first = round.checked_rem(order.len()).unwrap_or_default();
+    order.rotate_left(first);
+    order
+}
+
 /// Returns a percentile without interpolation.
 pub(super) fn percentile(mut values: Vec<f64>, percent: usize) -> Option<f64> {
     values.sort_by(f64::total_cmp);
@@ -143,6 +173,18 @@ mod tests {
         let rounds = [round(10.0, 2.0), round(3.0, 1.0), round(8.0, 2.0)];
         let ratio = |round: &Round| round.ratio(Metric::Tcp, Datapath::Meshwork, Datapath::WireguardGo);
         assert_eq!(median(&rounds, ratio), Some(4.0));
+    }
+
+    #[test]
+    fn quartiles_are_symmetric() {
+        let rounds: Vec<_> = (1..=11).rev().map(f64::from).collect();
+        assert_eq!(format!("{:.1}", quartiles(&rounds, |value| Some(*value)).unwrap()), "6.0 (3.0 to 9.0)");
+    }
+
+    #[test]
+    fn each_contender_takes_each_place() {
+        assert_eq!([0, 1, 5].map(|round| rotated(0..3, round)), [[0, 1, 2], [1, 2, 0], [2, 0, 1]]);
+        assert!(rotated(0..0, 1).is_empty());
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub(in crate::bench::tunnels) struct Package {
 /// Returns the package that provides a baseline.
 pub(in crate::bench::tunnels) const fn package(datapath: Datapath) -> Option<&'static Package> {
     match datapath {
+        Datapath::Tailscale => Some(&wireguard::TAILSCALE_PACKAGE),
         Datapath::WireguardGo => Some(&wireguard::PACKAGE),
         Datapath::Boringtun => Some(&boringtun::PACKAGE),
         Datapath::Nebula => Some(&nebula::PACKAGE),

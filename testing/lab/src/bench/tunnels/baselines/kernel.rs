@@ -13,10 +13,13 @@ const ID: &str = "77";
 /// 1,500 minus the IPv4, UDP, VXLAN and Ethernet headers.
 pub(super) const MTU: &str = "1450";
 
-/// Every overlay needs this rule for egress, and pays for conntrack as a result.
-const MASQUERADE: &str = "add table ip plain; \
-    add chain ip plain out { type nat hook postrouting priority 100; }; \
-    add rule ip plain out ip saddr 172.26.0.0/16 ip daddr != 172.26.0.0/16 masquerade fully-random";
+/// Adds the rule that every pod network needs for egress, and with it connection tracking.
+pub(in crate::bench::tunnels) fn masquerade(host: &Host) -> Result<()> {
+    const RULES: &str = "add table ip plain; \
+        add chain ip plain out { type nat hook postrouting priority 100; }; \
+        add rule ip plain out ip saddr 172.16.0.0/12 ip daddr != 172.16.0.0/12 masquerade fully-random";
+    host.exec(["nft", RULES]).map(drop)
+}
 
 /// Adds the fabric's routes to a host's pods. Call it again after link changes, which can remove them.
 pub(super) fn route(fabric: &Namespace, host: &Host) -> Result<()> {
@@ -43,5 +46,5 @@ pub(super) fn join_by_vxlan(host: &Host, other: &Host) -> Result<()> {
         ip(on_host, &format!("neighbour add {gateway} lladdr {} dev {DEVICE} nud permanent", mac(its.get())))?;
         ip(on_host, &format!("route add {network} via {gateway} dev {DEVICE} onlink"))?;
     }
-    on_host.exec(["nft", MASQUERADE]).map(|_| ())
+    masquerade(host)
 }

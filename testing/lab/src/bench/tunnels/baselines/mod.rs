@@ -1,4 +1,6 @@
-//! Baselines: other tunnels and kernel datapaths between plain pods on the same hosts.
+//! Baselines: other tunnels and kernel datapaths between plain pods in a lab of their own.
+//!
+//! Its hosts run no `meshd`, whose rules and programs would slow the baselines down.
 //!
 //! Each host has one plain pod with an address and route per datapath, so all share the pod's veth and the fabric. A
 //! baseline that cannot be installed or fails is reported and skipped.
@@ -15,6 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::bench::tunnels::datapath::Datapath;
+use crate::bench::tunnels::measure::Endpoints;
 use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -24,10 +27,9 @@ use crate::wait::{Progress, eventually};
 use crate::{complain, say};
 
 pub(super) use install::{obtain_all, package};
+pub(super) use kernel::masquerade;
 use wireguard::{Kind, WireGuard};
 
-/// Flags for the baselines' hosts, where `meshd` would otherwise drop the plain pods' traffic.
-pub(super) const HOST_FLAGS: &[&str] = &["--host-forwarding", "allow"];
 /// Name of both ends of the plain pod's veth.
 const LINK: &str = "plain";
 /// The slowest baseline takes several seconds to connect.
@@ -39,9 +41,10 @@ pub(super) struct Baselines<'a> {
     lab: &'a Lab,
     wanted: &'a [Datapath],
     pods: [Namespace; 2],
-    wireguard: Option<[WireGuard; 2]>,
+    tailscale: Option<[WireGuard; 2]>,
     missing: Vec<(Datapath, String)>,
     /// These processes run until dropped.
+    _wireguard: Option<[WireGuard; 2]>,
     _boringtun: Option<[WireGuard; 2]>,
     _nebula: Option<[Running; 2]>,
     _tinc: Option<[tinc::Tinc; 2]>,
@@ -58,14 +61,19 @@ impl<'a> Baselines<'a> {
             lab,
             wanted,
             pods,
-            wireguard: None,
+            tailscale: None,
             missing: Vec::new(),
+            _wireguard: None,
             _boringtun: None,
             _nebula: None,
             _tinc: None,
         };
         baselines.restore()?;
-        baselines.wireguard = baselines.joined(Datapath::WireguardGo, cache, |folder| {
+        baselines.tailscale = baselines.joined(Datapath::Tailscale, cache, |folder| {
+            let program = folder.join(wireguard::TAILSCALE_PACKAGE.program);
+            join_by_wireguard(program, wireguard::TAILSCALE_KIND, Datapath::Tailscale, hosts)
+        })?;
+        baselines._wireguard = baselines.joined(Datapath::WireguardGo, cache, |folder| {
             join_by_wireguard(folder.join(wireguard::PACKAGE.program), wireguard::KIND, Datapath::WireguardGo, hosts)
         })?;
         baselines._boringtun = baselines.joined(Datapath::Boringtun, cache, |folder| {
@@ -81,8 +89,14 @@ impl<'a> Baselines<'a> {
         Ok(baselines)
     }
 
-    pub(super) fn pods(&self) -> [&Namespace; 2] {
-        self.pods.each_ref()
+    pub(super) fn lab(&self) -> &Lab {
+        self.lab
+    }
+
+    /// Returns the endpoints of a datapath, from the first host to the second.
+    pub(super) fn endpoints(&self, datapath: Datapath, ipv6: bool) -> Endpoints {
+        let [from, to] = self.pods.clone();
+        Endpoints { from, to, address: self.address(datapath, ipv6) }
     }
 
     /// Returns the skipped baselines with their reasons.
@@ -105,7 +119,7 @@ impl<'a> Baselines<'a> {
     }
 
     /// Returns the second plain pod's address on a datapath.
-    pub(super) fn address(&self, datapath: Datapath, ipv6: bool) -> IpAddr {
+    fn address(&self, datapath: Datapath, ipv6: bool) -> IpAddr {
         let [v4, v6] = addresses(datapath, self.lab.host(2), 2);
         if ipv6 { v6 } else { v4 }
     }
@@ -115,9 +129,9 @@ impl<'a> Baselines<'a> {
         [1, 2].into_iter().try_for_each(|host| kernel::route(self.lab.fabric().namespace(), self.lab.host(host)))
     }
 
-    /// Runs `work` with wireguard-go on the IPv6 underlay. Returns `None` if it is unavailable.
+    /// Runs `work` with Tailscale's fork on the IPv6 underlay. Returns `None` if it is unavailable.
     pub(super) fn over_ipv6<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-        let Some(ends) = &self.wireguard else { return Ok(None) };
+        let Some(ends) = self.tailscale.as_ref().filter(|_| self.has(Datapath::Tailscale)) else { return Ok(None) };
         let [first, second] = [1, 2].map(|number| self.lab.host(number).underlay());
         let point = |family: usize| {
             ends[0].point_to(second[family])?;
@@ -232,7 +246,7 @@ fn route_through(host: &Host, device: &str, mtu: Option<&str>, networks: &[Strin
     networks.iter().try_for_each(|network| ip(host.namespace(), &format!("route add {network} dev {device}")))
 }
 
-fn ip(namespace: &Namespace, words: &str) -> Result<()> {
+pub(super) fn ip(namespace: &Namespace, words: &str) -> Result<()> {
     namespace.exec(std::iter::once("ip").chain(words.split_whitespace())).map(|_| ())
 }
 
@@ -240,7 +254,7 @@ fn ip(namespace: &Namespace, words: &str) -> Result<()> {
 const fn mtu(datapath: Datapath) -> Option<&'static str> {
     match datapath {
         Datapath::Meshwork | Datapath::MeshworkVxlan => None,
-        Datapath::WireguardGo | Datapath::Boringtun => Some(wireguard::MTU),
+        Datapath::Tailscale | Datapath::WireguardGo | Datapath::Boringtun => Some(wireguard::MTU),
         Datapath::Nebula => Some(nebula::MTU),
         Datapath::Tinc => Some(tinc::MTU),
         Datapath::Vxlan => Some(kernel::MTU),

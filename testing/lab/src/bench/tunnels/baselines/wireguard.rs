@@ -22,6 +22,14 @@ pub(super) const PACKAGE: Package = Package {
     program: "wireguard",
 };
 
+/// Tailscale's fork, also with its defaults.
+pub(super) const TAILSCALE_PACKAGE: Package = Package {
+    name: "tailscale-wireguard-go",
+    version: "v0.0.0-20261204003109-5d2f71d36889",
+    client: Client::Go(&["github.com/tailscale/wireguard-go"]),
+    program: "wireguard-go",
+};
+
 /// wireguard-go's default: 1,500 minus the IPv6, UDP and WireGuard headers.
 pub(super) const MTU: &str = "1420";
 /// The hard-coded directory of the configuration sockets.
@@ -40,7 +48,7 @@ const KEYS: [(&str, &str); 2] = [
     ),
 ];
 
-/// Settings that differ between the two implementations.
+/// Settings that differ between the implementations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kind {
     /// Device name prefix.
@@ -50,6 +58,7 @@ pub(super) struct Kind {
 }
 
 pub(super) const KIND: Kind = Kind { device: "plainwg", port: 51820, flags: &["-f"] };
+pub(super) const TAILSCALE_KIND: Kind = Kind { device: "plaints", port: 51822, ..KIND };
 
 /// A running instance with one peer.
 #[derive(Debug)]

@@ -4,24 +4,25 @@ mod report;
 mod scaling;
 mod workloads;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::thread;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::bench::tunnels::baselines::{Baselines, HOST_FLAGS};
+use crate::bench::tunnels::baselines::Baselines;
 use crate::bench::tunnels::datapath::Datapath;
-use crate::bench::tunnels::measure::Endpoints;
-use crate::bench::tunnels::results::{Metric, Round, Samples, Shown};
+use crate::bench::tunnels::measure::{Endpoints, SAMPLE, WARM_UP};
+use crate::bench::tunnels::results::{Metric, Round, Samples, Shown, rotated};
+use crate::bench::tunnels::{companion, plain_lab, tcp};
 use crate::error::Result;
 use crate::host::pod::Pod;
 use crate::lab::Lab;
 use crate::net::topology::{HostNumber, LabName};
-use crate::traffic::ping::Ping;
 use crate::{interrupt, say};
 
 /// Meshwork and the fastest baselines: in userspace throughput, in userspace latency, and without encryption.
-const COMPARED: [Datapath; 4] = [Datapath::Meshwork, Datapath::WireguardGo, Datapath::Boringtun, Datapath::Vxlan];
+const COMPARED: [Datapath; 4] = [Datapath::Meshwork, Datapath::Tailscale, Datapath::Boringtun, Datapath::Vxlan];
 const RECEIVERS: u16 = 8;
 /// The underlay's limit per 5-tuple: low enough that the CPU is not the bottleneck.
 const FLOW_LIMIT_MBIT: u32 = 200;
@@ -39,14 +40,20 @@ pub struct Options {
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SCENARIOS")]
     only: Vec<Scenario>,
     /// Number of rounds; the median is reported.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..=99))]
+    #[arg(long, default_value_t = 11, value_parser = value_parser!(u16).range(1..=99))]
     rounds: u16,
-    /// Duration of each sample.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=600))]
-    seconds: u32,
+    /// Duration of each sample (default: a second or less).
+    #[arg(long, value_parser = value_parser!(u32).range(1..=600))]
+    seconds: Option<u32>,
     /// Name of the lab.
     #[arg(long, value_name = "LAB", default_value = "load")]
     name: String,
+}
+
+impl Options {
+    fn sample(&self) -> Duration {
+        self.seconds.map_or(SAMPLE, |seconds| Duration::from_secs(seconds.into()))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -78,32 +85,42 @@ pub fn run(options: &Options) -> Result<()> {
     // Fan-out gets its own lab: further hosts would use CPU time, and offer relays around a paused daemon.
     let (fan_out, pairs): (Vec<_>, Vec<_>) = wanted.partition(|scenario| **scenario == Scenario::FanOut);
     let mut rounds = vec![Round::default(); options.rounds.into()];
+    let plain = plain_lab(&companion(&options.name, "base")?)?;
+    let baselines = Baselines::set_up(&plain, &options.cache, &COMPARED)?;
     for (hosts, scenarios) in [(2, pairs), (1 + RECEIVERS, fan_out)] {
         if !scenarios.is_empty() {
-            run_lab(options, hosts, &scenarios, &mut rounds)?;
+            run_lab(options, &baselines, hosts, &scenarios, &mut rounds)?;
         }
     }
-    let text = report::render(&rounds, options.seconds);
+    let text = report::render(&rounds, options.sample());
     say!("\n{text}");
-    options.results.iter().try_for_each(|path| super::write(path, &text))
+    options.results.iter().try_for_each(|path| super::write(path, &text))?;
+    drop(baselines);
+    plain.down()
 }
 
-fn run_lab(options: &Options, hosts: u16, scenarios: &[Scenario], rounds: &mut [Round]) -> Result<()> {
+fn run_lab(
+    options: &Options,
+    baselines: &Baselines<'_>,
+    hosts: u16,
+    scenarios: &[Scenario],
+    rounds: &mut [Round],
+) -> Result<()> {
     let mut builder = Lab::build(&options.name)?.hosts(hosts);
     for host in (1..=2).filter_map(HostNumber::new) {
-        // With more addresses, the mesh would escape a lossy underlay through a baseline's tunnel.
+        // Keeps the mesh on the IPv4 underlay, like the baselines.
         let listen = format!("{}:{}", host.address4(), super::PORT);
-        builder = builder.flags(host.get(), &[HOST_FLAGS, &["--listen", &listen]].concat());
+        builder = builder.flags(host.get(), &["--listen", &listen]);
     }
     let lab = builder.up()?;
     let pods = lab.hosts().iter().map(|host| host.pod("mesh")).collect::<Result<_>>()?;
-    let baselines = Baselines::set_up(&lab, &options.cache, &COMPARED)?;
-    let testbed = Testbed { lab: &lab, pods, baselines, seconds: options.seconds };
+    let testbed = Testbed { lab: &lab, pods, baselines, sample: options.sample() };
+    testbed.warm_up(scenarios)?;
     // Scaling replaces the daemons, so it must follow all rounds of the other scenarios.
     for &scenario in scenarios {
-        for round in &mut *rounds {
-            for datapath in testbed.datapaths(scenario) {
-                let samples = testbed.measure(scenario, datapath)?;
+        for (turn, round) in rounds.iter_mut().enumerate() {
+            for datapath in rotated(testbed.datapaths(scenario), turn) {
+                let samples = testbed.measure(scenario, datapath, turn)?;
                 say!("  {:10} {:22} {}", format!("{scenario:?}"), datapath.shown(), Shown(&samples));
                 round.note(datapath, samples);
             }
@@ -117,8 +134,8 @@ struct Testbed<'a> {
     lab: &'a Lab,
     /// One per host.
     pods: Vec<Pod>,
-    baselines: Baselines<'a>,
-    seconds: u32,
+    baselines: &'a Baselines<'a>,
+    sample: Duration,
 }
 
 impl Testbed<'_> {
@@ -126,81 +143,82 @@ impl Testbed<'_> {
         let datapaths: &[Datapath] = match scenario {
             Scenario::Idle => &COMPARED,
             Scenario::Stream | Scenario::Segmented | Scenario::Loaded => {
-                &[Datapath::Meshwork, Datapath::WireguardGo, Datapath::Vxlan]
+                &[Datapath::Meshwork, Datapath::Tailscale, Datapath::Vxlan]
             }
-            Scenario::FlowLimit => &[Datapath::Meshwork, Datapath::WireguardGo],
+            Scenario::FlowLimit => &[Datapath::Meshwork, Datapath::Tailscale],
             Scenario::FanOut | Scenario::Scaling => &[Datapath::Meshwork],
         };
         datapaths.iter().copied().filter(|datapath| self.baselines.has(*datapath))
     }
 
-    fn measure(&self, scenario: Scenario, datapath: Datapath) -> Result<Samples> {
-        let (ends, seconds) = (self.endpoints(datapath, &self.pods[1])?, self.seconds);
-        match scenario {
-            Scenario::Idle => workloads::idle(&ends, seconds),
-            Scenario::Stream => ends.tcp(1, seconds, Metric::Tcp),
-            Scenario::Segmented => {
-                self.set_segmented(true)?;
-                let samples = ends.tcp(1, seconds, Metric::Segmented);
-                self.set_segmented(false).and(samples)
-            }
-            Scenario::Loaded => workloads::loaded(&ends, seconds),
-            Scenario::FlowLimit => {
-                self.limit_flows()?;
-                let rate = workloads::saturate(&ends, workloads::STREAMS, seconds);
-                self.tc("qdisc delete dev h2 root")?;
-                Ok(vec![(Metric::FlowLimited, rate?)])
-            }
-            Scenario::FanOut => self.fan_out(),
-            Scenario::Scaling => scaling::measure(self.lab, &ends),
-        }
-    }
-
-    /// Connects the first host to `receiver`, or to the second host over a baseline.
-    fn endpoints<'a>(&'a self, datapath: Datapath, receiver: &'a Pod) -> Result<Endpoints<'a>> {
-        let ([from, to], address) = match datapath {
-            Datapath::Meshwork => ([self.pods[0].namespace(), receiver.namespace()], receiver.ipv4()?),
-            _ => (self.baselines.pods(), self.baselines.address(datapath, false)),
-        };
-        Ping::to(address).count(2).run(from)?;
-        Ok(Endpoints { from, to, address, log: self.lab.name().directory().join(format!("iperf3-{address}.log")) })
-    }
-
-    fn set_segmented(&self, is_segmented: bool) -> Result<()> {
-        let mut hosts = self.lab.hosts().iter().take(2);
-        hosts.try_for_each(|host| self.lab.fabric().set_segmented(host.number(), host.namespace(), is_segmented))
-    }
-
-    /// Shapes each UDP port of the first host separately on the link to the second.
-    fn limit_flows(&self) -> Result<()> {
-        self.tc("qdisc add dev h2 root handle 1: htb")?;
-        let sockets = self.lab.host(1).exec(["ss", "-Hlun"])?;
-        let ports = sockets.split_whitespace().filter_map(|word| word.rsplit_once(':')?.1.parse().ok());
-        for (class, port) in (1..).zip(ports.collect::<std::collections::BTreeSet<u16>>()) {
-            self.tc(&format!(
-                "class add dev h2 parent 1: classid 1:{class} htb rate {FLOW_LIMIT_MBIT}mbit quantum 65536"
-            ))?;
-            self.tc(&format!("qdisc add dev h2 parent 1:{class} bfifo limit 1mb"))?;
-            for (protocol, selector) in [("ip", "ip"), ("ipv6", "ip6")] {
-                let filter = format!("protocol {protocol} u32 match {selector} sport {port} 0xffff");
-                self.tc(&format!("filter add dev h2 parent 1: {filter} flowid 1:{class}"))?;
-            }
+    fn warm_up(&self, scenarios: &[Scenario]) -> Result<()> {
+        let datapaths: BTreeSet<_> = scenarios.iter().flat_map(|scenario| self.datapaths(*scenario)).collect();
+        datapaths.into_iter().try_for_each(|datapath| self.endpoints(datapath)?.warm_up())?;
+        if scenarios.contains(&Scenario::FanOut) {
+            self.fan_out(WARM_UP)?;
         }
         Ok(())
     }
 
-    fn tc(&self, arguments: &str) -> Result<()> {
-        self.lab.fabric().namespace().exec(format!("tc {arguments}").split(' ')).map(drop)
+    fn measure(&self, scenario: Scenario, datapath: Datapath, round: usize) -> Result<Samples> {
+        let (ends, sample) = (self.endpoints(datapath)?, self.sample);
+        let lab = if datapath.is_ours() { self.lab } else { self.baselines.lab() };
+        match scenario {
+            Scenario::Idle => workloads::idle(&ends, sample),
+            Scenario::Stream => ends.tcp(1, sample, Metric::Tcp),
+            Scenario::Segmented => {
+                set_segmented(lab, true)?;
+                let samples = ends.tcp(1, sample, Metric::Segmented);
+                set_segmented(lab, false).and(samples)
+            }
+            Scenario::Loaded => workloads::loaded(&ends, sample, &lab.name().directory().join("iperf3.log")),
+            Scenario::FlowLimit => {
+                limit_flows(lab)?;
+                let samples = ends.tcp(workloads::STREAMS, sample.max(2 * SAMPLE), Metric::FlowLimited);
+                tc(lab, "qdisc delete dev h2 root").and(samples)
+            }
+            Scenario::FanOut => self.fan_out(sample.max(2 * SAMPLE)),
+            Scenario::Scaling => scaling::measure(lab, &ends, round),
+        }
     }
 
-    fn fan_out(&self) -> Result<Samples> {
-        let receivers = self.pods.iter().skip(1).map(|pod| self.endpoints(Datapath::Meshwork, pod));
-        let (receivers, seconds) = (receivers.collect::<Result<Vec<_>>>()?, self.seconds);
-        let total = thread::scope(|scope| {
-            let streams: Vec<_> =
-                receivers.iter().map(|ends| scope.spawn(move || workloads::saturate(ends, 1, seconds))).collect();
-            streams.into_iter().map(workloads::join).sum::<Result<f64>>()
-        })?;
-        Ok(vec![(Metric::FanOut, total)])
+    /// Connects the first host to the second.
+    fn endpoints(&self, datapath: Datapath) -> Result<Endpoints> {
+        if datapath.is_ours() {
+            Endpoints::between(&self.pods[0], &self.pods[1])
+        } else {
+            Ok(self.baselines.endpoints(datapath, false))
+        }
     }
+
+    fn fan_out(&self, duration: Duration) -> Result<Samples> {
+        let pairs = self.pods.iter().skip(1).map(|pod| Endpoints::between(&self.pods[0], pod));
+        let total = tcp::transfer(&pairs.collect::<Result<Vec<_>>>()?, 1, duration)?;
+        Ok(vec![(Metric::FanOut, total.gigabits_per_second)])
+    }
+}
+
+fn set_segmented(lab: &Lab, is_segmented: bool) -> Result<()> {
+    let mut hosts = lab.hosts().iter().take(2);
+    hosts.try_for_each(|host| lab.fabric().set_segmented(host.number(), host.namespace(), is_segmented))
+}
+
+/// Shapes each UDP port of the first host separately on the link to the second.
+fn limit_flows(lab: &Lab) -> Result<()> {
+    tc(lab, "qdisc add dev h2 root handle 1: htb")?;
+    let sockets = lab.host(1).exec(["ss", "-Hlun"])?;
+    let ports = sockets.split_whitespace().filter_map(|word| word.rsplit_once(':')?.1.parse().ok());
+    for (class, port) in (1..).zip(ports.collect::<BTreeSet<u16>>()) {
+        tc(lab, &format!("class add dev h2 parent 1: classid 1:{class} htb rate {FLOW_LIMIT_MBIT}mbit quantum 65536"))?;
+        tc(lab, &format!("qdisc add dev h2 parent 1:{class} bfifo limit 1mb"))?;
+        for (protocol, selector) in [("ip", "ip"), ("ipv6", "ip6")] {
+            let filter = format!("protocol {protocol} u32 match {selector} sport {port} 0xffff");
+            tc(lab, &format!("filter add dev h2 parent 1: {filter} flowid 1:{class}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn tc(lab: &Lab, arguments: &str) -> Result<()> {
+    lab.fabric().namespace().exec(format!("tc {arguments}").split(' ')).map(drop)
 }

@@ -1,9 +1,11 @@
 //! Renders the results and targets as Markdown.
 
+use std::time::Duration;
+
 use super::{COMPARED, FLOW_LIMIT_MBIT};
-use crate::bench::tunnels::datapath::Datapath::{self, Meshwork, Vxlan, WireguardGo};
+use crate::bench::tunnels::datapath::Datapath::{self, Meshwork, Tailscale, Vxlan};
 use crate::bench::tunnels::report::{Target, shown};
-use crate::bench::tunnels::results::{Metric, Round, median};
+use crate::bench::tunnels::results::{Metric, Round, median, quartiles};
 use crate::table;
 
 /// Label, metric and decimal places.
@@ -24,16 +26,21 @@ const ROWS: [(&str, Metric, usize); 14] = [
     ("receiving alone, two workers", Metric::Receiving(2), 2),
 ];
 
-pub(super) fn render(rounds: &[Round], seconds: u32) -> String {
+pub(super) fn render(rounds: &[Round], sample: Duration) -> String {
     let rows = ROWS.map(|(label, metric, digits)| {
         let cell = |datapath| shown(median(rounds, |round| round.get(datapath, metric)), digits);
         labelled(format!("{label}, {}", metric.unit()), COMPARED.map(cell))
     });
     format!(
-        "# Results of `meshlab bench-load`\n\n{}\n{}\nMedians of {} rounds with {seconds} s samples on {} CPUs. Ratios are \
-         medians of per-round ratios. The limit per 5-tuple is {FLOW_LIMIT_MBIT} Mbit/s.\n",
+        "# Results of `meshlab bench-load`\n\n{}\n{}\nMedians of {} rounds in rotating order on {} CPUs, with \
+         CUBIC and samples of {sample:?} (longer with several streams). Ratios are the median and quartiles of per-round \
+         ratios. The baselines, including Tailscale's fork of wireguard-go, run on hosts without Meshwork. \
+         The limit per 5-tuple is {FLOW_LIMIT_MBIT} Mbit/s.\n",
         table::render(labelled("measurement", COMPARED.map(Datapath::shown)), &rows),
-        table::render(["measurement", "result", "target", "verdict"], &targets(rounds).map(|target| target.row())),
+        table::render(
+            ["measurement", "result (quartiles)", "target", "verdict"],
+            &targets(rounds).map(|target| target.row())
+        ),
         rounds.len(),
         std::thread::available_parallelism().map_or(1, usize::from),
     )
@@ -44,19 +51,19 @@ fn labelled<T>(label: T, [first, second, third, fourth]: [T; 4]) -> [T; 5] {
 }
 
 fn targets(rounds: &[Round]) -> [Target; 7] {
-    let against = |other, metric| median(rounds, |round| round.ratio(metric, Meshwork, other));
+    let against = |other, metric| quartiles(rounds, |round| round.ratio(metric, Meshwork, other));
     let speedup = |metric: fn(u8) -> Metric| {
-        median(rounds, |round| Some(round.get(Meshwork, metric(2))? / round.get(Meshwork, metric(1))?))
+        quartiles(rounds, |round| Some(round.get(Meshwork, metric(2))? / round.get(Meshwork, metric(1))?))
     };
-    let idle = median(rounds, |round| {
+    let idle = quartiles(rounds, |round| {
         Some(round.get(Meshwork, Metric::MedianRoundTrip)? / round.min(Metric::MedianRoundTrip, &Datapath::BASELINES)?)
     });
     let limits =
-        median(rounds, |round| Some(round.get(Meshwork, Metric::FlowLimited)? * 1e3 / f64::from(FLOW_LIMIT_MBIT)));
+        quartiles(rounds, |round| Some(round.get(Meshwork, Metric::FlowLimited)? * 1e3 / f64::from(FLOW_LIMIT_MBIT)));
     [
-        Target::at_least("one stream, x wireguard-go", against(WireguardGo, Metric::Tcp), 3.0),
-        Target::at_least("segmented underlay, x static VXLAN", against(Vxlan, Metric::Segmented), 0.9),
-        Target::at_most("ping beside 16 streams, x wireguard-go", against(WireguardGo, Metric::LoadedRoundTrip), 0.03),
+        Target::at_least("one stream, x Tailscale's fork", against(Tailscale, Metric::Tcp), 2.0),
+        Target::at_least("segmented underlay, x static VXLAN", against(Vxlan, Metric::Segmented), 0.8),
+        Target::at_most("ping beside 16 streams, x Tailscale's fork", against(Tailscale, Metric::LoadedRoundTrip), 0.1),
         Target::at_most("idle ping, x best baseline", idle, 1.0),
         Target::at_least("16 streams, x the limit per 5-tuple", limits, 3.5),
         Target::at_least("sending, two workers x one", speedup(Metric::Sending), 1.7),

@@ -11,7 +11,7 @@ use std::{fs, thread};
 
 use crate::bench::tunnels::bulk::socket;
 use crate::bench::tunnels::measure::Endpoints;
-use crate::bench::tunnels::results::{Metric, Samples, percentile};
+use crate::bench::tunnels::results::{Metric, Samples, rotated};
 use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::lab::Lab;
@@ -26,37 +26,31 @@ const BATCH_BYTES: usize = 44 * DATAGRAM;
 const TOTAL_BYTES: usize = FLOWS * BATCHES * BATCH_BYTES;
 /// The start is not timed because all the daemon's threads wake up, and the end because one worker finishes first.
 const TIMED_BYTES: Range<usize> = TOTAL_BYTES / 6..TOTAL_BYTES * 3 / 4;
-const REPETITIONS: usize = 7;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Columns of `/proc/net/dev`, after the name.
 const RECEIVED_BYTES: usize = 0;
 const SENT_BYTES: usize = 8;
 
-pub(super) fn measure(lab: &Lab, ends: &Endpoints<'_>) -> Result<Samples> {
-    let (hosts, sink) = ([lab.host(1), lab.host(2)], socket(ends.to)?);
+pub(super) fn measure(lab: &Lab, ends: &Endpoints, round: usize) -> Result<Samples> {
+    let (hosts, sink) = ([lab.host(1), lab.host(2)], socket(&ends.to)?);
     let target = SocketAddr::new(ends.address, sink.local_address().port());
-    let flows = (0..FLOWS).map(|_| socket(ends.from)).collect::<Result<Vec<_>>>()?;
+    let flows = (0..FLOWS).map(|_| socket(&ends.from)).collect::<Result<Vec<_>>>()?;
     let (mut samples, payload) = (Samples::new(), vec![0; BATCH_BYTES]);
-    for workers in [1, 2] {
+    for workers in rotated([1, 2], round) {
         for host in hosts {
             host.take_over_with(&["--datapath-workers", &workers.to_string()])?;
             lab.wait_until_ready(TIMEOUT)?;
         }
-        let (mut sending, mut receiving) = (Vec::new(), Vec::new());
-        for _ in 0..REPETITIONS {
-            // Lets the queues empty and the path's probes succeed.
-            Ping::to(ends.address).count(10).run(ends.from)?;
-            hosts.into_iter().try_for_each(Host::pause)?;
-            for flow in flows.iter().cycle().take(FLOWS * BATCHES) {
-                flow.send_segments(target, None, &[IoSlice::new(&payload)], DATAGRAM)
-                    .map_err(Error::io("fill the TUN queues"))?;
-            }
-            sending.push(drain_rate(hosts[0], HOST_LINK, SENT_BYTES)?);
-            receiving.push(drain_rate(hosts[1], "meshwork0", RECEIVED_BYTES)?);
+        // Lets the queues empty and the path's probes succeed.
+        Ping::to(ends.address).count(10).run(&ends.from)?;
+        hosts.into_iter().try_for_each(Host::pause)?;
+        for flow in flows.iter().cycle().take(FLOWS * BATCHES) {
+            flow.send_segments(target, None, &[IoSlice::new(&payload)], DATAGRAM)
+                .map_err(Error::io("fill the TUN queues"))?;
         }
-        samples.extend(percentile(sending, 50).map(|rate| (Metric::Sending(workers), rate)));
-        samples.extend(percentile(receiving, 50).map(|rate| (Metric::Receiving(workers), rate)));
+        samples.push((Metric::Sending(workers), drain_rate(hosts[0], HOST_LINK, SENT_BYTES)?));
+        samples.push((Metric::Receiving(workers), drain_rate(hosts[1], "meshwork0", RECEIVED_BYTES)?));
     }
     Ok(samples)
 }
