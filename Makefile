@@ -251,7 +251,8 @@ bench: build
 	$(BIN)/meshlab baselines --cache .cache
 	$(ROOT) $(BIN)/meshlab bench --cache .cache $(if $(BENCH),$(BENCH),--results docs/development/results/RESULTS.md)
 	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-load --results docs/development/results/LOAD.md)
-	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn)
+	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab bench-paths --results docs/development/results/PATHS.md)
+	$(if $(BENCH),,$(ROOT) $(BIN)/meshlab churn --seconds 20)
 
 # Compares native routing with plain routing on hosts without Meshwork.
 .PHONY: bench-native

@@ -11,4 +11,4 @@ pub mod scale;
 mod tunnels;
 
 pub use crate::compat::bench::*;
-pub use tunnels::{Plan, Workload, fallback, load, native, obtain, run};
+pub use tunnels::{Plan, Workload, fallback, load, native, obtain, paths, run};

@@ -280,6 +280,8 @@ enum Command {
     },
     /// Benchmark latency under load, per-flow limits, fan-out and scaling with workers.
     BenchLoad(bench::load::Options),
+    /// Benchmark each path between pods against its usual alternative, with and without the flow cache.
+    BenchPaths(bench::paths::Options),
     /// Benchmark throughput with and without flow collection.
     BenchFlows(bench::flows::Options),
     /// Install the baseline tunnels for `bench` as the current user.
@@ -408,6 +410,7 @@ fn run(subcommand: Command) -> Result<ExitCode> {
         }
         Command::BenchFlows(options) => Ok(exit_code(bench::flows::run(&options)?)),
         Command::BenchLoad(options) => done(bench::load::run(&options)),
+        Command::BenchPaths(options) => done(bench::paths::run(&options)),
         // The caller handles these.
         Command::KeepNamespaces | Command::Relay { .. } | Command::Wire { .. } | Command::Baselines { .. } => {
             Ok(ExitCode::FAILURE)

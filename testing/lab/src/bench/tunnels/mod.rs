@@ -13,6 +13,7 @@ mod flood;
 pub mod load;
 mod measure;
 pub mod native;
+pub mod paths;
 mod plot;
 mod report;
 mod results;

@@ -6,6 +6,7 @@
 //! baseline that cannot be installed or fails is reported and skipped.
 
 mod boringtun;
+pub(super) mod bridge;
 mod install;
 mod kernel;
 mod nebula;
