@@ -285,18 +285,6 @@ bench-services:
 	MESHWORK_BENCH_SERVICES=$(SERVICES) MESHWORK_BIN=$(abspath $(TARGET)/bench-bin) $(TEST_RUNNER) \
 		cargo test --locked --workspace --bench services
 
-# Measures the eBPF prototypes against nftables and compares their verdicts; see docs/design/ebpf.md. Needs Linux 6.6.
-.PHONY: bench-ebpf
-bench-ebpf:
-	@scripts/setup ebpf
-	scripts/build dev $(TEST_BIN)
-	mkdir -p $(TARGET)/bpf
-	for program in socket_lb redirect; do \
-		clang -O2 -g -target bpf -mcpu=v3 -Wall -Wextra -Werror -I/usr/include/$$(cc -print-multiarch) \
-			-c testing/ebpf/bpf/$$program.c -o $(TARGET)/bpf/$$program.o || exit; \
-	done
-	MESHWORK_BIN=$(TEST_BIN) $(ROOT) $(TARGET)/debug/meshwork-ebpf-prototypes --objects $(TARGET)/bpf $(BENCH)
-
 # Measures convergence and idle cost with 100 daemons on this machine.
 scale: build
 	$(ROOT) $(BIN)/meshlab scale $(SCALE)

@@ -30,7 +30,7 @@ pub use paths::{
     CandidatePath, EncryptionTest, EncryptionTestResult, Path, PathKind, Paths, RelayedTraffic, VxlanTraffic,
 };
 pub use pools::{Pool, PoolRemoval, PoolRequest, PoolSource, PoolState, Pools};
-pub use reports::{EphemeralPeer, PathsReport, PeersReport, RemovalReport, StatusReport};
+pub use reports::{EphemeralPeer, FlowCacheSummary, PathsReport, PeersReport, RemovalReport, StatusReport};
 pub use reservations::Reservations;
 use serde::{Deserialize, Serialize};
 pub use subnet_routes::{AdvertiserState, RouteAdvertiser, RouteState, SubnetRoute, SubnetRoutes};

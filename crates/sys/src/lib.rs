@@ -6,6 +6,7 @@
 //! - [`udp`]: UDP sockets with GSO and GRO
 //! - [`nft`]: nftables through the `nft` binary
 //! - [`packet`]: raw Ethernet frames and packet capture
+//! - [`tcx`]: the eBPF programs on an interface
 //! - [`inject`]: sending a packet as a pod or as the host
 //! - [`multicast`]: multicast capture and injection
 //! - [`handover`]: passing file descriptors to another process
@@ -42,6 +43,7 @@ mod sockopt;
 pub mod subprocess;
 pub mod sysctl;
 pub mod tcp;
+pub mod tcx;
 pub mod timer;
 pub mod tun;
 pub mod udp;

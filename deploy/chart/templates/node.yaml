@@ -155,6 +155,7 @@ spec:
             - NET_RAW          # VXLAN path probes
             - NET_BROADCAST    # notifications of MAC changes inside pods
             - NET_BIND_SERVICE # port 53, and the TCP fallback on 443
+            - BPF              # the flow cache
         lifecycle:
           # A node that is being deleted hands over its address blocks. A rebooting node keeps them.
           preStop: { exec: { command: [/bin/mesh-cluster, leave] } }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use meshwork_api::docker::{DockerNetwork, DockerStatus};
-use meshwork_api::model::{EncryptionTest, EncryptionTestResult, PeerName, Status, StatusReport, TcpFallback};
+use meshwork_api::model::{
+    EncryptionTest, EncryptionTestResult, FlowCacheSummary, PeerName, Status, StatusReport, TcpFallback,
+};
 use meshwork_api::vpc::VpcRoutes;
 use serde::Serialize;
 
@@ -87,6 +89,7 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.lines("Exposed", unless_default(response.exposed, false).map(|is_on| if is_on { "yes" } else { "no" }));
     text.line("MTU", response.mtu.to_string());
     text.lines("Workers", report.datapath_workers.map(|workers| workers.to_string()));
+    text.lines("FlowCache", report.flow_cache.as_ref().map(flow_cache));
     text.line("Targets", counted(response.targets.len(), &list(&response.targets)));
     text.line("Connections", states(&response.connections));
     if width == Width::Wide || response.clear_blocked_packets > 0 {
@@ -96,6 +99,14 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     let drops: Vec<String> = drops.map(|(reason, count)| format!("{count} {reason}")).collect();
     if !drops.is_empty() {
         text.line("Drops", drops.join(", "));
+    }
+}
+
+fn flow_cache(cache: &FlowCacheSummary) -> String {
+    match (&cache.reason, cache.connections) {
+        (Some(reason), _) => format!("off, nftables only: {reason}"),
+        (None, 1) => "eBPF, 1 busy connection".to_owned(),
+        (None, count) => format!("eBPF, {count} busy connections"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Settings of the encrypted datapath.
+//! Settings of the datapath.
 
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use meshwork_tunnel::{DatapathOptions, MAX_WORKERS};
 
 use super::help;
 
-/// How the encrypted datapath uses CPUs and the underlay.
+/// How the datapath uses CPUs and the underlay.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = help::DATAPATH)]
 #[non_exhaustive]
@@ -30,6 +30,26 @@ pub struct DatapathSettings {
     #[arg(long, env = "MESHD_BUSY_POLL", value_name = "MICROSECONDS", default_value_t)]
     #[arg(value_parser = value_parser!(u16).range(..=10_000))]
     pub busy_poll: u16,
+
+    /// Forward busy connections with eBPF where the kernel allows it (auto), or route every packet (off)
+    #[arg(
+        long,
+        env = "MESHD_FLOW_CACHE",
+        value_name = "MODE",
+        value_enum,
+        default_value_t,
+        hide_possible_values = true
+    )]
+    pub(crate) flow_cache: FlowCacheMode,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FlowCacheMode {
+    #[default]
+    #[value(aliases = ["on", "true"])]
+    Auto,
+    #[value(alias = "false")]
+    Off,
 }
 
 /// The values of `--spread-ports`.

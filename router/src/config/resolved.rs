@@ -8,6 +8,7 @@ use meshwork_kubernetes::Server;
 use meshwork_logging::LogFormat;
 use meshwork_tunnel::DatapathOptions;
 
+use super::datapath::FlowCacheMode;
 use super::migration::MigrationSettings;
 use super::{
     BgpConfig, ClusterRanges, Config, ConfigError, DiagnosticsSettings, HostFirewall, HostForwarding, NodeEncryption,
@@ -24,6 +25,7 @@ pub(crate) struct Resolved {
     pub(crate) allowed_sources: Vec<IpNet>,
     pub(crate) restricts_transit: bool,
     pub(crate) datapath: DatapathOptions,
+    pub(crate) flow_cache: bool,
     pub(crate) pods: PodSettings,
     pub(crate) recovery: RecoverySettings,
     pub(crate) migration: MigrationSettings,
@@ -61,6 +63,7 @@ impl Resolved {
             allowed_sources: IpNet::aggregate(&host.allow_source),
             restricts_transit: host.host_forwarding == HostForwarding::Auto,
             datapath: datapath.options(),
+            flow_cache: datapath.flow_cache == FlowCacheMode::Auto,
             pods,
             recovery,
             migration: host.migration,

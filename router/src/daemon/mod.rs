@@ -48,6 +48,7 @@ use crate::cluster_watch::{self, Consumer};
 use crate::config::{BYTES_PER_MBIT, Config, DiagnosticsSettings, Resolved, RingStart, Settings, Takeover};
 use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
+use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::datapath::kernel::guard;
 use crate::datapath::kernel::perimeter::Perimeter;
 use crate::datapath::kernel::probe::ProbeAddresses;
@@ -309,7 +310,9 @@ async fn assemble(
     // The queue is still empty, so this precedes every lease.
     allocator.set_pools(crate::pools::restored_table(&config, allocator.store().restored().pools.as_deref()), None);
     let held = guard::on_loopback(&nft::list_table("inet", guard::TABLE_NAME)?.unwrap_or_default());
-    let kernel = Arc::new(KernelDriver::start_with(Netlink::connect()?, &held, perimeter, settings.manages_firewall)?);
+    let cache = FlowCache::start(settings.flow_cache)?;
+    let kernel = KernelDriver::start_with(Netlink::connect()?, &held, perimeter, settings.manages_firewall, cache)?;
+    let kernel = Arc::new(kernel);
     let policy = PolicyGate::new(config.policy_wait, allocator.store().restored().policy_controller);
     kernel.protect_policy(policy.needs_interlock());
     let start_dns = |dns| Dns::start_unwatched(dns, &held, &settings.migration.dns_alias);

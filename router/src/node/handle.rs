@@ -32,6 +32,7 @@ use super::{ClusterError, EventClock, ExportError, KnownHolders, NameError, Node
 use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::driver::KernelError;
+use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::ipam::owners::{OwnPrefixes, prefixes_of};
@@ -162,6 +163,7 @@ impl NodeHandle {
         fn subnet_routes() -> model::SubnetRoutes = node.subnets.report(&node.mesh, || node.io.tunnel.active_paths());
         fn subnet_metrics() -> Option<model::SubnetRoutes> =
             node.subnets.metrics(&node.mesh, || node.io.tunnel.active_paths());
+        fn flow_cache() -> FlowCache = node.io.kernel.flow_cache().clone();
         fn bgp() -> Arc<model::Bgp> = Arc::clone(&node.health.bgp);
         fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_synced_pods();
         fn own_prefixes() -> OwnPrefixes = own_prefixes(node);

@@ -33,6 +33,7 @@ impl Node {
         let mut report = self.summary();
         report.node_encryption = Some(self.node_addresses.encrypts());
         report.datapath_workers = Some(self.io.tunnel.workers());
+        report.flow_cache = Some(self.io.kernel.flow_cache().summary());
         report.tcp_fallback = Some(self.fallback.report(&self.mesh));
         report.service_proxy.clone_from(&self.health.service_proxy);
         report.bgp = self.health.bgp.summary();

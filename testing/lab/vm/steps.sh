@@ -5,7 +5,7 @@
 
 # shellcheck disable=SC2034
 STEPS=(install forwarding_control join docker docker_network forwarding allow_source resolved reload networkd network_manager
-    policy sandbox resolv_conf nftables firewalld ufw reboot host_firewall_off purge)
+    flow_cache policy sandbox resolv_conf nftables firewalld ufw reboot host_firewall_off purge)
 
 # Not run by default: evaluates commands from standard input, such as `guest 'meshctl status'`.
 step_debug() {
@@ -37,6 +37,20 @@ check_traffic() {
     check "$1: DNS and TCP from the container" eventually prints remote in_web 'nc -w 5 remote.mesh.local 80'
     check "$1: TCP from a pod to the LAN" eventually prints lan guest "ip netns exec box busybox nc -w 5 $LAN 80"
     check "$1: status is healthy" guest 'meshctl status --wait'
+}
+
+# These kernels have no tcx hooks, so `tc` presents the programs to their verifiers, with the daemon's capabilities.
+step_flow_cache() {
+    check "flow cache: status names the kernel" guest 'meshctl status | grep "nftables only.*Linux 6.6"'
+    check_traffic "without the flow cache"
+    [ "$kernel" = 6.1 ] || return 0
+    guest 'ip link add verifier type veth && tc qdisc add dev verifier clsact'
+    local program
+    for program in mw_{from,to}_{ether,tun}; do
+        check "flow cache: the verifier accepts $program" guest "setpriv --bounding-set -all,+bpf,+net_admin \
+            tc filter add dev verifier ingress bpf direct-action object flow_cache.o program $program"
+    done
+    guest 'ip link delete verifier'
 }
 
 # Pings an address from the remote pod while a guest script runs, and prints one line per reply.

@@ -26,6 +26,9 @@ pub struct StatusReport {
     /// Number of threads that encrypt and decrypt; null if the daemon does not report it.
     #[serde(default)]
     pub datapath_workers: Option<usize>,
+    /// The eBPF flow cache; absent if the daemon does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_cache: Option<FlowCacheSummary>,
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
@@ -58,6 +61,23 @@ pub struct StatusReport {
     pub overflows: Vec<crate::quota::Overflow>,
 }
 
+/// The state of the eBPF flow cache.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FlowCacheSummary {
+    /// Whether busy connections use the cache. Otherwise every packet passes routing and nftables.
+    pub enabled: bool,
+    /// Why it is not enabled.
+    pub reason: Option<String>,
+    /// Interfaces that carry its programs.
+    pub interfaces: usize,
+    /// Cached connections.
+    pub connections: usize,
+    /// Packets that it has forwarded since the daemon started. A GSO batch counts as one.
+    pub packets: u64,
+}
+
 impl From<Status> for StatusReport {
     fn from(status: Status) -> Self {
         Self {
@@ -66,6 +86,7 @@ impl From<Status> for StatusReport {
             dead_peers: Vec::new(),
             node_encryption: None,
             datapath_workers: None,
+            flow_cache: None,
             tcp_fallback: None,
             bgp: None,
             vpc_routes: None,

@@ -7,20 +7,20 @@ use super::netfilter::{Message, NetfilterSocket, Subsystem, find};
 use crate::{Error, Result, sockopt};
 
 /// `CTA_STATUS` and its bit `IPS_SEEN_REPLY`.
-const STATUS: u16 = 3;
-const SEEN_REPLY: u32 = 1 << 1;
+pub(super) const STATUS: u16 = 3;
+pub(super) const SEEN_REPLY: u32 = 1 << 1;
 /// `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP` and `CTA_PROTOINFO_TCP_STATE`.
-const PROTOCOL_INFO: u16 = 4;
-const TCP_INFO: u16 = 1;
-const TCP_STATE: u16 = 1;
+pub(super) const PROTOCOL_INFO: u16 = 4;
+pub(super) const TCP_INFO: u16 = 1;
+pub(super) const TCP_STATE: u16 = 1;
 /// `TCP_CONNTRACK_TIME_WAIT` and `TCP_CONNTRACK_CLOSE`.
 const TCP_CLOSED: [u8; 2] = [7, 8];
 /// `CTA_COUNTERS_ORIG`, `CTA_COUNTERS_REPLY` and `CTA_COUNTERS_BYTES`.
-const ORIGINAL_COUNTERS: u16 = 9;
+pub(super) const ORIGINAL_COUNTERS: u16 = 9;
 const REPLY_COUNTERS: u16 = 10;
 const BYTES: u16 = 2;
 /// `CTA_ID`.
-const ID: u16 = 12;
+pub(super) const ID: u16 = 12;
 /// `NFNLGRP_CONNTRACK_DESTROY`.
 const DESTROY_GROUP: u32 = 3;
 

@@ -10,22 +10,22 @@ use crate::Result;
 
 /// `IPCTNL_MSG_CT_NEW`, `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`.
 pub(super) const CONNECTION: u16 = 0;
-const GET: u16 = 1;
+pub(super) const GET: u16 = 1;
 pub(super) const DELETE: u16 = 2;
 /// `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY` and `CTA_ZONE`.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const ZONE: u16 = 18;
+pub(super) const ORIGINAL: u16 = 1;
+pub(super) const REPLY: u16 = 2;
+pub(super) const ZONE: u16 = 18;
 /// Tuple attributes: `CTA_TUPLE_IP` and `CTA_TUPLE_PROTO`.
-const ADDRESSES: u16 = 1;
-const PROTOCOL: u16 = 2;
+pub(super) const ADDRESSES: u16 = 1;
+pub(super) const PROTOCOL: u16 = 2;
 /// `CTA_IP_V4_SRC` and `CTA_IP_V6_SRC`, then `CTA_IP_V4_DST` and `CTA_IP_V6_DST`.
-const SOURCE: [u16; 2] = [1, 3];
-const DESTINATION: [u16; 2] = [2, 4];
+pub(super) const SOURCE: [u16; 2] = [1, 3];
+pub(super) const DESTINATION: [u16; 2] = [2, 4];
 /// `CTA_PROTO_NUM`, `CTA_PROTO_SRC_PORT` and `CTA_PROTO_DST_PORT`.
-const NUMBER: u16 = 1;
-const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
+pub(super) const NUMBER: u16 = 1;
+pub(super) const SOURCE_PORT: u16 = 2;
+pub(super) const DESTINATION_PORT: u16 = 3;
 
 /// A connection as the forward hook sees it: after DNAT and before SNAT.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,12 +105,12 @@ pub(super) fn connection(message: &Message<'_>) -> Option<TrackedConnection> {
     Some(TrackedConnection { from, to, protocol, ports, zone: message.attribute(ZONE), original })
 }
 
-fn port(protocol: &[u8], kind: u16) -> Option<u16> {
+pub(super) fn port(protocol: &[u8], kind: u16) -> Option<u16> {
     Some(u16::from_be_bytes(find(protocol, kind)?.as_slice().try_into().ok()?))
 }
 
 /// The source or destination of a tuple.
-fn address(tuple: &[u8], [kind4, kind6]: [u16; 2]) -> Option<IpAddr> {
+pub(super) fn address(tuple: &[u8], [kind4, kind6]: [u16; 2]) -> Option<IpAddr> {
     let addresses = find(tuple, ADDRESSES)?;
     let v4 = || Some(Ipv4Addr::from(<[u8; 4]>::try_from(find(&addresses, kind4)?).ok()?).into());
     let v6 = || Some(Ipv6Addr::from(<[u8; 16]>::try_from(find(&addresses, kind6)?).ok()?).into());

@@ -6,8 +6,8 @@ use super::netfilter::Message;
 use super::nexthop::NexthopMessage;
 use super::socket::{Replies, read_datagram};
 use super::{
-    accounting, address, batch, connections, firewall, flow_rule, link, log, neighbour, nexthop, qdisc, route, rule,
-    table, trace, watch, xfrm,
+    accounting, activity, address, batch, connections, firewall, flow_rule, link, log, neighbour, nexthop, offload,
+    qdisc, route, rule, table, trace, watch, xfrm,
 };
 
 /// Parses a datagram as every reply type and counts the values.
@@ -25,6 +25,9 @@ pub fn answers(datagram: &[u8], sequence: u32) -> usize {
         usize::from(neighbour.is_some() || rule::read(answer).is_some() || others.contains(&true))
     };
     let count: usize = answers.messages.iter().map(values).sum();
+    for message in Message::all(datagram) {
+        std::hint::black_box((activity::read_count(&message), activity::read_details(&message)));
+    }
     let mut nexthops = Replies::<NexthopMessage>::default();
     let ended_alike = read_datagram(datagram, sequence, "list", &mut nexthops);
     assert_eq!(ended.is_ok(), ended_alike.is_ok(), "the result is independent of the message type");
@@ -47,6 +50,7 @@ pub fn counters(datagram: &[u8]) -> usize {
 /// Parses a datagram as conntrack entries and logged packets and counts them.
 #[must_use]
 pub fn packets(datagram: &[u8]) -> usize {
+    std::hint::black_box(offload::read(datagram).count());
     connections::read(datagram).count() + accounting::read(datagram).count() + log::read(datagram).count()
 }
 

@@ -5,6 +5,7 @@
 //! duplicates. A dump that a concurrent change interrupts is retried.
 
 mod accounting;
+mod activity;
 mod address;
 mod batch;
 mod connections;
@@ -20,6 +21,7 @@ mod lookup;
 mod neighbour;
 mod netfilter;
 mod nexthop;
+mod offload;
 mod qdisc;
 mod redirect;
 mod route;
@@ -40,6 +42,7 @@ use std::net::IpAddr;
 use netlink_packet_route::AddressFamily;
 
 pub use accounting::{AccountedConnection, EndedConnections, visit_connections};
+pub use activity::{LinkDetails, link_details, packet_counts};
 pub use address::InterfaceAddress;
 pub use batch::{Batch, Committer, Element, Tuple, ValueType, has_chain, has_rule, has_set, visit_map};
 pub use connections::{TrackedConnection, delete_connections, tracked_connections};
@@ -54,7 +57,8 @@ pub use log::{LoggedPacket, PacketLog};
 pub use lookup::NextHop;
 pub use neighbour::{Forwarding, Neighbour};
 pub use nexthop::Nexthop;
-pub use qdisc::{Qdisc, qdiscs};
+pub use offload::{Conntrack, EstablishedConnection, FlowTuple};
+pub use qdisc::{Qdisc, QdiscChanges, qdiscs};
 pub use route::{Route, RouteFilter, RouteKind, RouteMtu};
 pub use rule::Rule;
 pub use socket::Netlink;

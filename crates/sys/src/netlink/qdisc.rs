@@ -1,9 +1,11 @@
 //! Lists queueing disciplines with their counters, like `tc -s qdisc`.
 
+use std::os::fd::{AsFd, BorrowedFd};
+
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::netfilter::{Message, NetfilterSocket, bytes_at, find, text};
-use crate::Result;
+use crate::{Error, Result};
 
 /// The size of `struct tcmsg`.
 const HEADER: usize = 20;
@@ -34,6 +36,32 @@ pub struct Qdisc {
 /// The qdiscs of all interfaces, without their children.
 pub fn qdiscs() -> Result<Vec<Qdisc>> {
     NetfilterSocket::open_protocol(NETLINK_ROUTE, "list qdiscs")?.collect(libc::RTM_GETQDISC, 0, &[0; HEADER - 4], read)
+}
+
+/// Becomes readable when a qdisc or filter changes.
+#[derive(Debug)]
+pub struct QdiscChanges(NetfilterSocket);
+
+impl QdiscChanges {
+    /// Subscribes in the calling thread's namespace.
+    pub fn subscribe() -> Result<Self> {
+        const OPERATION: &str = "watch qdiscs";
+        let changes = NetfilterSocket::open_protocol(NETLINK_ROUTE, OPERATION)?;
+        let subscribed = changes.socket.set_no_enobufs(true).and(changes.socket.add_membership(libc::RTNLGRP_TC));
+        subscribed.map(|()| Self(changes)).map_err(|source| Error::refused(OPERATION, source))
+    }
+
+    /// Discards queued notifications, and returns whether there were any.
+    pub fn take(&mut self) -> bool {
+        const MAX_PER_CALL: usize = 256;
+        std::iter::from_fn(|| self.0.next().ok()).take(MAX_PER_CALL).count() > 0
+    }
+}
+
+impl AsFd for QdiscChanges {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.socket.as_fd()
+    }
 }
 
 pub(super) fn read(message: &Message<'_>) -> Option<Qdisc> {

@@ -1,6 +1,7 @@
 //! Serves Prometheus metrics and the liveness and readiness endpoints.
 
 mod dns;
+mod flow_cache;
 mod native;
 mod service_proxy;
 mod tcp;
@@ -88,6 +89,7 @@ async fn metrics(State(node): State<NodeHandle>) -> Response {
     let faults = gauges("code", code::ALL.iter().map(|code| (code.name.to_owned(), count(*code))));
     registry.register("faults", "Reasons why this node is unhealthy by code", faults);
     tcp::register(&mut registry, &report.tcp_fallback.unwrap_or_default(), &paths);
+    flow_cache::register(&mut registry, &report.flow_cache.unwrap_or_default());
     native::register(&mut registry, &paths);
     vpc::register(&mut registry, &report.vpc_routes.unwrap_or_default());
     register_work(&mut registry, work);

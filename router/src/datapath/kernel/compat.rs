@@ -8,6 +8,7 @@ use meshwork_sys::netlink::Netlink;
 
 use super::desired::{Desired, Overlay};
 use super::driver::{KernelDriver, KernelError, KernelEvent};
+use super::flow_cache::FlowCache;
 use super::perimeter::Perimeter;
 
 /// The nft script that installs or updates the table, without the rules of optional features.
@@ -22,7 +23,7 @@ impl KernelDriver {
     /// # Errors
     /// A thread or the netlink subscription cannot be created.
     pub fn start(netlink: Netlink, held: &BTreeSet<IpAddr>) -> meshwork_sys::Result<Self> {
-        Self::start_with(netlink, held, Perimeter::default(), true)
+        Self::start_with(netlink, held, Perimeter::default(), true, FlowCache::default())
     }
 
     /// Queues a desired state, superseding earlier ones.

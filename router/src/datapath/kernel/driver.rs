@@ -22,6 +22,7 @@ use tokio::task::spawn_blocking;
 
 use super::desired::{Desired, Features};
 use super::filters::{Counters, Filters};
+use super::flow_cache::FlowCache;
 use super::perimeter::Perimeter;
 use super::vxlan::VxlanDevices;
 use super::watcher::Watcher;
@@ -102,6 +103,7 @@ pub struct KernelDriver {
     health: Arc<Mutex<KernelHealth>>,
     events: EventQueue,
     counters: Arc<Mutex<Counters>>,
+    flow_cache: FlowCache,
     changed: Arc<Notify>,
     shutdown: Arc<Wake>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -114,6 +116,7 @@ impl KernelDriver {
         held: &BTreeSet<IpAddr>,
         perimeter: Perimeter,
         manage_host_firewall: bool,
+        flow_cache: FlowCache,
     ) -> meshwork_sys::Result<Self> {
         let filters = Filters::start(perimeter, manage_host_firewall, &netlink)?;
         let counters = filters.counters();
@@ -122,7 +125,7 @@ impl KernelDriver {
         let (health, events) = (Arc::new(Mutex::new(KernelHealth::default())), EventQueue::default());
         let (changed, shutdown) = (Arc::new(Notify::new()), Arc::new(Wake::new().map_err(refused)?));
         let watch = Watch::start(&[guard::TABLE_NAME, services::TABLE_NAME], &netlink)?;
-        let worker = Worker::new(netlink, held, Arc::clone(&health), Arc::clone(&events), filters);
+        let worker = Worker::new(netlink, held, Arc::clone(&health), Arc::clone(&events), filters, flow_cache.clone());
         let worker = thread::Builder::new().name("kernel".into()).spawn(move || worker.run(&receiver));
         let watcher = Watcher {
             watch,
@@ -132,7 +135,17 @@ impl KernelDriver {
         };
         let watcher = thread::Builder::new().name("kernel-watch".into()).spawn(move || watcher.run());
         let threads = Mutex::new(vec![worker.map_err(refused)?, watcher.map_err(refused)?]);
-        Ok(Self { requests, features: Mutex::default(), health, events, counters, changed, shutdown, threads })
+        Ok(Self {
+            requests,
+            features: Mutex::default(),
+            health,
+            events,
+            counters,
+            flow_cache,
+            changed,
+            shutdown,
+            threads,
+        })
     }
 
     /// Resolves after any change to links, addresses or routes.
@@ -212,13 +225,18 @@ impl KernelDriver {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner).transit.warning(now)
     }
 
+    pub(crate) const fn flow_cache(&self) -> &FlowCache {
+        &self.flow_cache
+    }
+
     /// Drains the queued events.
     pub(crate) fn take_events(&self) -> Vec<KernelEvent> {
         std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Stops the threads and leaves all kernel objects in place.
+    /// Stops the threads and the flow cache, and leaves all other kernel objects in place.
     pub fn stop(&self) {
+        self.flow_cache.stop();
         self.shutdown.ring();
         self.request(Request::Stop);
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));

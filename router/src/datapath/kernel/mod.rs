@@ -16,6 +16,7 @@ mod compat;
 pub mod desired;
 pub mod driver;
 mod filters;
+pub(crate) mod flow_cache;
 pub mod guard;
 mod host_firewall;
 pub(crate) mod iptables_save;

@@ -18,6 +18,7 @@ use super::change_log::ChangeLog;
 use super::desired::{Desired, Overlay, Routing};
 use super::driver::{EventQueue, KernelError, KernelEvent, KernelHealth, Request};
 use super::filters::Filters;
+use super::flow_cache::FlowCache;
 use super::policy_routing::PolicyRouting;
 use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
@@ -62,6 +63,7 @@ pub(super) struct Worker {
     events: EventQueue,
     desired: Option<Desired>,
     filters: Filters,
+    flow_cache: FlowCache,
     policy_routing: PolicyRouting,
     /// The installed NAT rules for Services, if known.
     nat_table: Option<NatTable>,
@@ -91,6 +93,7 @@ impl Worker {
         health: Arc<Mutex<KernelHealth>>,
         events: EventQueue,
         filters: Filters,
+        flow_cache: FlowCache,
     ) -> Self {
         let (last_resync, last_counter_read) = (Instant::now(), Instant::now());
         let (desired, deferred, throttle) = (None, None, Throttle::new(last_resync));
@@ -101,6 +104,7 @@ impl Worker {
             events,
             desired,
             filters,
+            flow_cache,
             policy_routing: PolicyRouting::new(),
             nat_table: None,
             settings: BTreeSet::new(),
@@ -251,6 +255,8 @@ impl Worker {
         }
         let mut reconciled = outcome?;
         self.policy_routing.reconcile(&mut self.netlink, &overlay, &features, &mut reconciled)?;
+        // Before `health` can report that an unencrypted path is gone.
+        self.flow_cache.update(&overlay, &features);
         self.settings.clear();
         self.devices.clone_from(&reconciled.devices);
         let mut health = self.health();
@@ -332,7 +338,10 @@ impl Worker {
     fn read_counters(&mut self) {
         let counters = firewall_counters(guard::TABLE_NAME).unwrap_or_default();
         self.filters.record_counters(&counters);
-        self.desired.as_ref().and_then(|it| it.features.native.as_ref()).inspect(|native| native.read_counters());
+        self.desired
+            .as_ref()
+            .and_then(|it| it.features.native.as_ref())
+            .inspect(|native| native.read_counters(&self.flow_cache));
         let names = [guard::CLEAR_BLOCKED, guard::WRONG_SOURCE, guard::CLEAR_REFUSED, guard::HIDDEN];
         match names.map(|name| counters.get(name).copied()) {
             [Some(blocked), Some(wrong), Some(refused), Some(hidden)] => {

@@ -16,6 +16,7 @@ use super::directory::Directory;
 use super::drop_losses::DropLosses;
 use super::table::{Now, Observation, Table};
 use super::{FlowError, decisions, map};
+use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::node::{NodeGone, NodeHandle};
 use crate::observe::events::Watcher;
 use crate::observe::events::history::Since;
@@ -66,6 +67,7 @@ pub(super) struct Session {
     directory: Directory,
     table: Table,
     accounting: Accounting,
+    flow_cache: FlowCache,
     ended: EndedConnections,
     lost_events: u64,
     controller: ControllerClient,
@@ -81,6 +83,7 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn start(node: NodeHandle, socket: &Path) -> Result<Self, FlowError> {
         let (nodes, pod_changes) = Handle::current().block_on(node.watch_node_pods())?;
+        let flow_cache = Handle::current().block_on(node.flow_cache())?;
         let ended = EndedConnections::subscribe()?;
         tracing::info!("flow collection started");
         Ok(Self {
@@ -89,6 +92,7 @@ impl Session {
             directory: Directory::new(&nodes),
             table: Table::new(crate::support::random::number() as u32),
             accounting: Accounting::new(socket),
+            flow_cache,
             ended,
             lost_events: 0,
             controller: ControllerClient::new(socket, CONTROLLER_TIMEOUT),
@@ -165,15 +169,15 @@ impl Session {
 
     /// Dumps show progress. Events add the connections that end between two dumps, such as refused ones.
     fn poll_conntrack(&mut self, now: Now, freshness: Freshness) -> meshwork_sys::Result<()> {
-        let Self { table, directory, .. } = self;
+        let Self { table, directory, flow_cache, .. } = self;
         let interval = |duration: Duration| (duration * freshness.dump_interval_factor()).min(MAX_DUMP_PAUSE);
         if self.last_dump.is_none_or(|(started, duration)| now.instant >= started + interval(duration)) {
             let started = Instant::now();
-            visit_connections(|entry| table.observe(now, directory, &observation(&entry)))?;
+            visit_connections(|entry| table.observe(now, directory, &observation(&entry, flow_cache)))?;
             table.end_dump(now);
             self.last_dump = Some((started, started.elapsed()));
         }
-        self.ended.drain(|entry| table.observe(now, directory, &observation(&entry)))?;
+        self.ended.drain(|entry| table.observe(now, directory, &observation(&entry, flow_cache)))?;
         self.lost_events = self.ended.lost()?.into();
         Ok(())
     }
@@ -211,7 +215,7 @@ impl Drop for Session {
     }
 }
 
-fn observation(entry: &AccountedConnection) -> Observation {
+fn observation(entry: &AccountedConnection, flow_cache: &FlowCache) -> Observation {
     let AccountedConnection { id, connection, has_reply, has_ended, bytes, .. } = entry;
     let (source_port, port) = connection.ports.unzip();
     let translated = port.map(|port| (connection.to, port).into());
@@ -222,6 +226,6 @@ fn observation(entry: &AccountedConnection) -> Observation {
         service: connection.original_destination().filter(|original| Some(*original) != translated),
         has_reply: *has_reply,
         has_ended: *has_ended,
-        bytes: *bytes,
+        bytes: bytes.map(|counted| flow_cache.add_bytes(*id, counted)),
     }
 }

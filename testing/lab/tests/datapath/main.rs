@@ -16,6 +16,7 @@ mod expose;
 mod fail_closed;
 mod firewalls;
 mod floating;
+mod flow_cache;
 mod health;
 mod host_network;
 mod migration;

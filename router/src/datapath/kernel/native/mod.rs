@@ -16,6 +16,8 @@ use meshwork_sys::netlink::firewall_byte_counters;
 use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 
+use super::flow_cache::FlowCache;
+
 /// The UDP port of probes. No socket has it. It is not a port of the mesh, so that a filter that admits only those also stops
 /// the probes.
 pub(crate) const PROBE_PORT: u16 = 6785;
@@ -83,11 +85,12 @@ impl NativeTraffic {
         !self.admissions.is_empty() || !self.inbound_only.is_empty()
     }
 
-    pub(super) fn read_counters(&self) {
+    pub(super) fn read_counters(&self, flow_cache: &FlowCache) {
+        let [sent, received] = flow_cache.native_bytes();
         let counters = firewall_byte_counters(super::guard::TABLE_NAME).unwrap_or_default();
         let mut installed = self.feedback.lock();
-        installed.sent_bytes = counters.get(firewall::SENT).copied().unwrap_or_default();
-        installed.received_bytes = counters.get(firewall::RECEIVED).copied().unwrap_or_default();
+        installed.sent_bytes = sent + counters.get(firewall::SENT).copied().unwrap_or_default();
+        installed.received_bytes = received + counters.get(firewall::RECEIVED).copied().unwrap_or_default();
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) fn of(node: &Node<'_>) -> Result<Inventory> {
         pod_links: pod_links(&links),
         owners: owners.map(|peer| (peer["id"].to_string(), peer["owned"].as_u64().unwrap_or_default())).collect(),
         connections,
+        cache_failure: status["flow_cache"]["reason"].as_str().map(str::to_owned),
+        cached_packets: status["flow_cache"]["packets"].as_u64().unwrap_or_default(),
         objects: [
             ("links", links.lines().count()),
             ("routing rules", rules.lines().filter(|rule| !is_per_block(rule)).count()),
@@ -51,7 +53,12 @@ pub(super) fn of(node: &Node<'_>) -> Result<Inventory> {
     };
     for (program, id) in node.processes() {
         let descriptors = fs::read_dir(format!("/proc/{id}/fd")).map_err(Error::io("list descriptors"))?;
-        inventory.descriptors.insert(program, descriptors.count());
+        let targets = descriptors.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        let (ebpf, others): (Vec<_>, Vec<_>) = targets.partition(|target| {
+            ["anon_inode:bpf", "anon_inode:btf"].iter().any(|kind| target.to_string_lossy().starts_with(kind))
+        });
+        inventory.ebpf_descriptors += ebpf.len();
+        inventory.descriptors.insert(program, others.len());
         // The pages of the executable come and go with the machine's cache.
         let status = process::read(id, "status")?;
         let kibibytes =

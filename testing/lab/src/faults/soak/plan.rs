@@ -26,6 +26,9 @@ pub(super) struct Plan {
     /// Long labels per pod, with which two or three pods take as much of gossip as a node with many.
     #[serde(default)]
     pub(super) extra_labels: u8,
+    /// Whether some flows are busy enough for the flow cache.
+    #[serde(default)]
+    pub(super) streams: bool,
     pub(super) hosts: Vec<HostPlan>,
     pub(super) steps: Vec<Step>,
 }
@@ -136,7 +139,9 @@ impl Plan {
             features.retain(|feature| !matches!(feature, Feature::Pools | Feature::FloatingAddress));
         }
         let extra_labels = if seed.is_multiple_of(2) { 28 } else { 0 };
-        let mut plan = Self { seed, underlay, pods, features, extra_labels, hosts: Vec::new(), steps: Vec::new() };
+        let streams = !seed.is_multiple_of(3);
+        let mut plan =
+            Self { seed, underlay, pods, features, extra_labels, streams, hosts: Vec::new(), steps: Vec::new() };
         let size = pick(random, &SIZES);
         let second = pick(random, &[Cluster::First, Cluster::First, Cluster::SharedRange, Cluster::OwnRange]);
         let released = (random.u8(..5) == 0).then(|| random.u16(3..=size));

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::flows;
-use super::history::{Arrival, Attempt, Endpoint, EndpointId, Flow, FlowId, Marker, Method, Recorder};
+use super::history::{Arrival, Attempt, Endpoint, EndpointId, Flow, FlowId, Marker, Method, Recorder, Role};
 use super::oracle::access;
 use super::plan::Plan;
 use crate::error::{Error, Result};
@@ -31,6 +31,9 @@ const RETRANSMIT_AFTER: Duration = Duration::from_millis(700);
 const FORBIDDEN_PER_INTERVAL: u32 = 20;
 /// Needs packets of the full MTU, also with jumbo frames.
 const TCP_BYTES: usize = 10_000;
+/// A stream sends this many datagrams at a time. The last one has the marker, because the first is always routed.
+const BURST: usize = 16;
+const BURST_INTERVAL: Duration = Duration::from_millis(100);
 
 const DNS4: Ipv4Addr = Ipv4Addr::new(169, 254, 67, 53);
 const DNS6: Ipv6Addr = Ipv6Addr::new(0xfd4d, 0x6573, 0x6877, 0, 0, 0, 0, 0x53);
@@ -71,6 +74,7 @@ impl Workload {
                     _ = stopped => Ok(()),
                     result = own.serve_udp(udp) => result,
                     result = own.serve_tcp(tcp) => result,
+                    result = own.stream(), if plan.streams => result,
                     () = own.send_probes(&plan) => Ok(()),
                 }
             };
@@ -186,6 +190,37 @@ impl Program {
                 sleep(INTERVAL / FORBIDDEN_PER_INTERVAL).await;
             }
         }
+    }
+
+    /// Keeps one UDP connection from each `Web` pod busy, whether or not policy allows it at the moment.
+    async fn stream(&self) -> io::Result<()> {
+        if self.recorder.history().endpoints[self.id].role != Role::Web {
+            return std::future::pending().await;
+        }
+        let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?;
+        loop {
+            let target = self.stream_target();
+            for _ in 0..INTERVAL.as_millis() / BURST_INTERVAL.as_millis() {
+                sleep(BURST_INTERVAL).await;
+                let Some((flow, address)) = target else { continue };
+                let marker = Marker { flow, sent: self.recorder.now() }.to_string().into_bytes();
+                for payload in std::iter::repeat_n(&vec![0; marker.len()], BURST - 1).chain([&marker]) {
+                    // Only where the marker shows up matters.
+                    let _ = socket.try_send_to(payload, (address, PORT).into());
+                }
+            }
+        }
+    }
+
+    /// The oldest flow to a running pod that policy edits concern, or to any pod in a mesh without policy.
+    fn stream_target(&self) -> Option<(FlowId, IpAddr)> {
+        let history = self.recorder.history();
+        let own = history.flows.iter().map(|(flow, _)| flow).enumerate().filter(|(_, flow)| {
+            let to = &history.endpoints[flow.to];
+            let is_direct = flow.from == self.id && matches!(flow.method, Method::Udp | Method::Tcp);
+            is_direct && matches!(to.role, Role::Db | Role::Web) && to.life.end.is_infinite()
+        });
+        own.min_by_key(|(_, flow)| history.endpoints[flow.to].role != Role::Db).map(|(id, flow)| (id, flow.address))
     }
 
     async fn probe(self, id: FlowId, flow: Flow) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{Check, Violation};
-use crate::faults::soak::history::{History, Time, overlap};
+use crate::faults::soak::history::{History, Role, Time, overlap};
 use crate::faults::soak::plan::Plan;
 use crate::faults::soak::workload::FLOATING;
 
@@ -12,6 +12,8 @@ use crate::faults::soak::workload::FLOATING;
 const SPARE_KIBIBYTES: usize = 12 << 10;
 const SPARE_DESCRIPTORS: usize = 6;
 const SPARE_CONNECTIONS_PER_HOST: usize = 2;
+/// The flow cache's programs and maps, and two hooks on each overlay device and uplink.
+const EBPF_DESCRIPTORS: usize = 24;
 
 /// What a host holds while only its permanent pods run.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +30,10 @@ pub(crate) struct Inventory {
     pub(crate) owners: BTreeMap<String, u64>,
     pub(crate) kibibytes: BTreeMap<&'static str, usize>,
     pub(crate) descriptors: BTreeMap<&'static str, usize>,
+    /// These come and go with traffic, so they have a limit instead of a baseline.
+    pub(crate) ebpf_descriptors: usize,
+    pub(crate) cache_failure: Option<String>,
+    pub(crate) cached_packets: u64,
     pub(crate) connections: usize,
     pub(crate) objects: BTreeMap<&'static str, usize>,
     /// Routes and rules as text. Their number follows the address blocks, so they are searched for deleted pods instead.
@@ -54,12 +60,17 @@ pub(in crate::faults::soak) fn check(
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (before, after) in baseline.iter().zip(all) {
-        let resources = [growth(before, after, all.len()), remnants(history, after, all)].concat();
+        let resources = [growth(before, after, all.len()), remnants(history, after, all), flow_cache(after)].concat();
         for (check, found) in
             [(Check::Addresses, addresses(plan, history, before, after, all)), (Check::Resources, resources)]
         {
             violations.extend(found.into_iter().map(|what| check.at(time, format!("h{} {what}", after.host))));
         }
+    }
+    // The streams are the positive control of the flow cache, unless the last policy forbids them.
+    let has_streams = plan.streams && history.policies.last().is_none_or(|(_, admitted)| *admitted == Role::Web);
+    if has_streams && all.iter().all(|host| host.cached_packets == 0) {
+        violations.push(Check::Recovery.at(time, "no flow cache has forwarded a packet".to_owned()));
     }
     violations
 }
@@ -92,6 +103,12 @@ fn addresses(plan: &Plan, history: &History, before: &Inventory, after: &Invento
         found.push("disagrees with its ring on who owns the addresses".to_owned());
     }
     found
+}
+
+fn flow_cache(host: &Inventory) -> Vec<String> {
+    let leaked = (host.ebpf_descriptors > EBPF_DESCRIPTORS + 2 * host.pod_links)
+        .then(|| format!("has {} eBPF descriptors for {} pods", host.ebpf_descriptors, host.pod_links));
+    host.cache_failure.iter().map(|reason| format!("has no flow cache: {reason}")).chain(leaked).collect()
 }
 
 fn growth(before: &Inventory, after: &Inventory, hosts: usize) -> Vec<String> {
