@@ -148,8 +148,10 @@ struct transport {
 struct packet {
     struct tuple tuple;
     struct origin origin;
+    __u64 now;
+    __u32 revision;
     __u32 index;
-    __u16 padding[3];
+    __u16 padding;
     __u16 macs[6];
     __be16 ethertype;
     union {
@@ -262,9 +264,12 @@ static __always_inline bool report(struct tuple *key)
     return !bpf_ringbuf_output(&mw_reports, key, sizeof(*key), 0);
 }
 
-/* Returns whether conntrack can do without this segment. */
-static __always_inline bool follow_tcp(struct packet *packet, const struct transport *tcp, struct flow *flow)
+/* Returns whether conntrack can do without this packet. `key` is that of `flow`. */
+static __always_inline bool follow(struct format format, struct packet *packet, struct tuple *key, struct flow *flow)
 {
+    const struct transport *tcp = transport(packet, format);
+    if (key->protocol != IPPROTO_TCP)
+        return true;
     if (tcp->flags & TCP_FIN_SYN_RST) {
         /* Conntrack must also see the acknowledgements that follow. */
         flow->is_closed = true;
@@ -277,7 +282,7 @@ static __always_inline bool follow_tcp(struct packet *packet, const struct trans
     }
     /* Conntrack would reject a reset once its last acknowledgement is 2 GiB behind, so the daemon hears of every 512 MiB. */
     __u8 era = bpf_ntohl(tcp->sequence) >> 29 << 3 | bpf_ntohl(tcp->acknowledgement) >> 29;
-    if (era != flow->sequence_era && report(&packet->tuple))
+    if (era != flow->sequence_era && report(key))
         flow->sequence_era = era;
     /* Conntrack shortens the timeout until it sees a closed window open again. */
     return tcp->flags & TCP_ACK && tcp->window;
@@ -336,7 +341,7 @@ static __always_inline void count(struct packet *packet, struct flow *flow, __u3
         totals->native_received_bytes += length;
 }
 
-static __always_inline void issue_ticket(struct __sk_buff *skb, struct packet *packet, __u64 now, __u32 revision)
+static __always_inline void issue_ticket(struct __sk_buff *skb, struct packet *packet)
 {
     __u16 number = bpf_get_prandom_u32() | TICKETS;
     struct ticket *ticket = element(&mw_tickets, packet, number % TICKETS);
@@ -344,8 +349,8 @@ static __always_inline void issue_ticket(struct __sk_buff *skb, struct packet *p
         return;
     ticket->key = packet->tuple;
     ticket->origin = packet->origin;
-    ticket->issued_at = now;
-    ticket->revision = revision;
+    ticket->issued_at = packet->now;
+    ticket->revision = packet->revision;
     ticket->number = skb->tc_index = number;
 }
 
@@ -358,24 +363,29 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
     if (!flow || flow->is_closed)
         return TC_ACT_UNSPEC;
     skb->tc_index = 0;
-    if (packet->tuple.protocol == IPPROTO_TCP && !follow_tcp(packet, transport(packet, format), flow))
-        goto routed;
-    if (skb->len - format.link_header !=
-        (format.is_ipv6 ? bpf_ntohs(packet->v6.ip.payload_len) + ip_header(format) : bpf_ntohs(packet->v4.ip.tot_len)))
-        goto routed;
-
     packet->origin.ifindex = skb->ifindex;
     packet->origin.mark = skb->mark;
     if (format.link_header)
         __builtin_memcpy(packet->origin.mac, &packet->macs[3], ETH_ALEN);
-    __u64 now = bpf_ktime_get_ns();
+    packet->now = bpf_ktime_get_ns();
     const __u32 *revision = element(&mw_revision, packet, 0);
     if (!revision)
+        return TC_ACT_UNSPEC;
+    packet->revision = *revision;
+    /* This may be a forgery, which must not affect the flow. */
+    if (!equal(&flow->origin, &packet->origin, sizeof(struct origin))) {
+        issue_ticket(skb, packet);
+        return TC_ACT_UNSPEC;
+    }
+
+    if (!follow(format, packet, &packet->tuple, flow))
         goto routed;
-    if (now - flow->permitted_at > PERMIT_NS || flow->revision != *revision ||
-        !equal(&flow->origin, &packet->origin, sizeof(struct origin)) ||
+    if (skb->len - format.link_header !=
+        (format.is_ipv6 ? bpf_ntohs(packet->v6.ip.payload_len) + ip_header(format) : bpf_ntohs(packet->v4.ip.tot_len)))
+        goto routed;
+    if (packet->now - flow->permitted_at > PERMIT_NS || flow->revision != packet->revision ||
         segment_length(skb, format, packet) > flow->max_length) {
-        issue_ticket(skb, packet, now, *revision);
+        issue_ticket(skb, packet);
         goto routed;
     }
 
@@ -383,11 +393,12 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
         return TC_ACT_SHOT;
     count(packet, flow, skb->len - ETH_HLEN);
     /* Entering the pod directly can overtake a routed packet. TCP copes with the rare case that the gap does not prevent. */
-    if (flow->output_flags & LINK_DIRECT && packet->tuple.protocol == IPPROTO_TCP && now - flow->queued_at > BURST_GAP_NS) {
+    if (flow->output_flags & LINK_DIRECT && packet->tuple.protocol == IPPROTO_TCP &&
+        packet->now - flow->queued_at > BURST_GAP_NS) {
         skb->mark = 0;
         return bpf_redirect_peer(flow->ifindex, 0);
     }
-    flow->queued_at = now;
+    flow->queued_at = packet->now;
     skb->mark = flow->mark;
     skb->priority = flow->priority;
     return bpf_redirect(flow->ifindex, 0);
@@ -413,6 +424,7 @@ static __always_inline void redeem_ticket(struct __sk_buff *skb, struct format f
     ticket->number = skb->tc_index = 0;
     struct flow *flow = bpf_map_lookup_elem(&mw_flows, &ticket->key);
     if (!flow || !equal(&flow->translated, &packet->tuple, sizeof(struct tuple)) ||
+        !follow(format, packet, &ticket->key, flow) ||
         packet->origin.dscp != ticket->origin.dscp || packet->origin.ttl + 1 != ticket->origin.ttl)
         return;
 

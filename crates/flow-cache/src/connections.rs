@@ -12,10 +12,13 @@ use crate::{Error, Mesh, Result};
 
 /// Further connections stay on the routed path.
 pub(crate) const MAX_CONNECTIONS: usize = 8192;
+/// A conntrack lookup costs more than the rest of a sweep.
+const SWEEPS_PER_LOOKUP: u8 = 4;
 
 struct Cached {
     entry: EstablishedConnection,
     is_internal: bool,
+    sweeps: u8,
     bytes_at_sweep: Option<[u64; 2]>,
 }
 
@@ -105,7 +108,7 @@ impl Connections {
             self.evict(stale)?;
         }
         let is_internal = in_mesh(&entry, mesh) == [true; 2];
-        self.cached.insert(entry.id, Cached { entry, is_internal, bytes_at_sweep: None });
+        self.cached.insert(entry.id, Cached { entry, is_internal, sweeps: 0, bytes_at_sweep: None });
         for (key, opposite) in keys.into_iter().zip(entry.tuples.into_iter().rev()) {
             self.ids.insert(key, entry.id);
             let inserted = self.flows.insert(key, layout::flow(opposite, is_internal), 0);
@@ -115,13 +118,17 @@ impl Connections {
         Ok(self.conntrack.relax(&entry)?)
     }
 
-    /// Evicts a connection if it has closed, or has not used the cache since the last call.
+    /// Evicts a connection if it has closed, has lost its conntrack entry, or has not used the cache since the last call.
     pub(crate) fn sweep(&mut self, id: u32) -> Result<()> {
         let Some((bytes, is_closed)) = self.cached.get(&id).map(|cached| self.read(&cached.entry)) else {
             return Ok(());
         };
-        let before = self.cached.get_mut(&id).and_then(|cached| cached.bytes_at_sweep.replace(bytes));
-        if is_closed || before == Some(bytes) { self.evict(id) } else { Ok(()) }
+        let Some(cached) = self.cached.get_mut(&id) else { return Ok(()) };
+        let is_idle = cached.bytes_at_sweep.replace(bytes) == Some(bytes);
+        cached.sweeps = (cached.sweeps + 1) % SWEEPS_PER_LOOKUP;
+        let is_lost =
+            cached.sweeps == 0 && self.conntrack.established(cached.entry.tuples[0])?.is_none_or(|it| it.id != id);
+        if is_closed || is_idle || is_lost { self.evict(id) } else { Ok(()) }
     }
 
     fn evict(&mut self, id: u32) -> Result<()> {
@@ -139,8 +146,7 @@ impl Connections {
             let total = self.evicted.iter_mut().filter_map(|all| all.remove(&id)).fold(bytes, sum);
             self.evicted[0].insert(id, total);
         }
-        // After a reset, an entry can stay established until its short timeout ends.
-        if !is_closed && let Some(current) = self.conntrack.established(entry.tuples[0])?.filter(|it| it.id == id) {
+        if !is_closed && let Some(current) = self.conntrack.established(entry.tuples[0])?.filter(|it| it.is_relaxed()) {
             self.conntrack.resume(&current)?;
         }
         Ok(())

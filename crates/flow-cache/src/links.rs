@@ -18,7 +18,7 @@ use crate::{Error, Result, Role};
 pub(crate) const MAX_LINKS: usize = 64;
 /// Leaves room for the overlay's devices and the uplinks.
 const MAX_POD_LINKS: usize = MAX_LINKS - 8;
-const MAX_NEW_LINKS_PER_PASS: usize = 8;
+const MAX_NEW_LINKS_PER_PASS: usize = 4;
 /// Packets between two samples. A slower flow would gain little, because it routes a packet every 10 ms anyway.
 const BUSY_PACKETS: u64 = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -132,8 +132,9 @@ impl Links {
         if self.hooked.is_empty() {
             return Ok(());
         }
-        // Only routing checks that a packet has passed through IPsec. A kernel without IPsec fails the request.
-        let has_ipsec = ipsec_policies().is_ok_and(|all| all.iter().any(|policy| policy.transforms));
+        let has_ipsec = self.hooked.values().any(|hooked| hooked.link.role.is_none())
+            && ipsec_policies()
+                .map_or_else(|error| !error.is_unsupported(), |all| all.iter().any(|policy| policy.transforms));
         let (qdiscs, mut outcome) = (qdiscs()?, Ok(()));
         for index in Vec::from_iter(self.hooked.keys().copied()) {
             if let Err(error) = self.hook(index, &qdiscs, has_ipsec) {
@@ -148,6 +149,11 @@ impl Links {
 
     fn hook(&mut self, index: u32, qdiscs: &[Qdisc], has_ipsec: bool) -> Result<()> {
         let Some(Hooked { link, ingress, egress, .. }) = self.hooked.get_mut(&index) else { return Ok(()) };
+        // Only routing applies IPsec policies, and with NIC offload even its packets pass the hooks unencrypted.
+        if has_ipsec && link.role.is_none() {
+            (*ingress, *egress) = (None, None);
+            return Ok(());
+        }
         let LinkDetails { name, is_ethernet, has_remote_peer, .. } = &link.details;
         let qdiscs = qdiscs.iter().filter(|qdisc| qdisc.interface == index && qdisc.kind != "noqueue");
         let id = |attachment: &Option<Attachment>| attachment.as_ref().map(|it| it.program_id);
@@ -162,7 +168,7 @@ impl Links {
         self.flags.insert(index, flags, 0).map_err(|error| Error::ebpf("describe an interface", &error))?;
 
         // The filters of a qdisc run after all tcx programs, so a redirect would skip them.
-        let may_redirect = qdiscs.clone().all(|qdisc| qdisc.is_root) && !(has_ipsec && link.role.is_none());
+        let may_redirect = qdiscs.clone().all(|qdisc| qdisc.is_root);
         if !may_redirect || tcx::programs(index, Direction::Ingress)?.last().copied() != id(ingress) {
             *ingress = None;
         }

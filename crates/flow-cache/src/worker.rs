@@ -48,7 +48,8 @@ fn serve(shared: &Shared, mut activity: Activity) -> Result<()> {
             has_recovered = true;
         }
         let busy = activity.busy()?;
-        if has_recovered && busy.iter().any(Candidate::is_pod) {
+        // A retry does not wait for traffic, so that a past failure is not reported for ever.
+        if has_recovered && (busy.iter().any(Candidate::is_pod) || lock(&shared.statistics).failure.is_some()) {
             return Loaded::new(shared)?.run(activity, busy);
         }
         if !sleep(shared, SAMPLE_INTERVAL) {

@@ -85,8 +85,18 @@ pub struct EstablishedConnection {
     pub tuples: [FlowTuple; 2],
     /// Whether the entry counts bytes.
     pub is_accounted: bool,
+    /// Seconds until the entry expires.
+    timeout: u32,
     /// The union of both directions. `None` for UDP.
     tcp_flags: Option<u8>,
+}
+
+impl EstablishedConnection {
+    /// Whether this is a TCP connection without window tracking.
+    #[must_use]
+    pub fn is_relaxed(&self) -> bool {
+        self.tcp_flags.is_some_and(|flags| flags & LIBERAL != 0)
+    }
 }
 
 /// A socket for requests about single conntrack entries. Changes to an entry that has ended are ignored.
@@ -106,9 +116,10 @@ impl Conntrack {
 
     /// The TCP connections without window tracking that match `wanted`.
     pub fn relaxed(wanted: impl Fn(&EstablishedConnection) -> bool) -> Result<Vec<EstablishedConnection>> {
-        let is_relaxed = |entry: &EstablishedConnection| entry.tcp_flags.is_some_and(|flags| flags & LIBERAL != 0);
         let mut found = Vec::new();
-        connections::dump(|datagram| found.extend(read(datagram).filter(is_relaxed).filter(&wanted)))?;
+        connections::dump(|datagram| {
+            found.extend(read(datagram).filter(EstablishedConnection::is_relaxed).filter(&wanted))
+        })?;
         Ok(found)
     }
 
@@ -120,12 +131,12 @@ impl Conntrack {
     /// Call this when packets stop bypassing the entry. It may have missed the last acknowledgement, and would then expire
     /// after minutes instead of days.
     pub fn resume(&mut self, entry: &EstablishedConnection) -> Result<()> {
-        let mut timeout = Vec::new();
-        if entry.tcp_flags.is_some_and(|flags| flags & UNACKNOWLEDGED != 0)
-            && let Ok(seconds) = sysctl::read("net.netfilter.nf_conntrack_tcp_timeout_established")?.parse::<u32>()
-        {
-            timeout = attribute(TIMEOUT, &seconds.to_be_bytes());
-        }
+        let setting =
+            |state| sysctl::read(&format!("net.netfilter.nf_conntrack_tcp_timeout_{state}")).ok()?.parse::<u32>().ok();
+        // An entry can stay established after a reset, with the timeout of a closed one.
+        let extended = setting("established").filter(|_| Some(entry.timeout) > setting("close"));
+        let extended = extended.filter(|seconds| entry.timeout < seconds / 2);
+        let timeout = extended.map(|seconds| attribute(TIMEOUT, &seconds.to_be_bytes())).unwrap_or_default();
         self.update(entry, CHECKS_RESETS | UNACKNOWLEDGED, &timeout)
     }
 
@@ -169,5 +180,6 @@ fn parse(message: &Message<'_>) -> Option<EstablishedConnection> {
         _ => return None,
     };
     let is_accounted = message.attribute(ORIGINAL_COUNTERS).is_some();
-    is_plain.then_some(EstablishedConnection { id: number(ID)?, tuples: [original, reply], is_accounted, tcp_flags })
+    let (id, timeout) = (number(ID)?, number(TIMEOUT)?);
+    is_plain.then_some(EstablishedConnection { id, timeout, tuples: [original, reply], is_accounted, tcp_flags })
 }

@@ -110,6 +110,7 @@ impl Scene {
 
     #[track_caller]
     fn wait_until_cached(&self, connection: &impl Echo) {
+        assert_eq!(summary(self.host()).reason, None, "these tests need root and Linux 6.6");
         let poll = || match self.routed_share(connection) {
             ..0.2 => Ok(Progress::Done(())),
             share => Ok(Progress::Missing(format!("{share} routed; {:?}", summary(self.host())))),

@@ -5,7 +5,11 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::{BURST, Echo as _, MESSAGE_BYTES, PORT, Scene, number_after, services, sh};
+use aya::programs::SchedClassifier;
+use aya::programs::TcAttachType::Ingress;
+use meshwork_sys::tcx::{self, Direction};
+
+use super::{BURST, Echo as _, MESSAGE_BYTES, PORT, Scene, number_after, services, sh, summary};
 use crate::support::wait_until;
 
 /// How long a change may take to reach a cached connection.
@@ -76,6 +80,11 @@ fn a_permit_covers_no_other_sender_and_no_larger_packet() {
     let bind = |address| spoofer.namespace().run(|| UdpSocket::bind(address)).unwrap().unwrap();
     let (forged, honest) = (bind(source), bind((spoofer.ipv4().unwrap(), 0)));
     let from_spoofer = arrivals(&scene, "udp length 9");
+    honest.connect(scene.direct()).and(honest.set_read_timeout(Some(super::TIMEOUT))).unwrap();
+    wait_until("programs on the spoofer's link", || {
+        (0..10).for_each(|_| honest.burst().and(socket.burst()).unwrap());
+        summary(scene.host()).interfaces == 3
+    });
     scene.wait_until_cached(&socket);
     for _ in 0..50 {
         socket.burst().unwrap();
@@ -113,5 +122,25 @@ fn qdiscs_that_are_added_later_see_every_packet() {
         before.iter().all(|(device, before)| shaped(device) - before >= payload) && scene.routed_share(&stream) < 0.95
     });
     sh(scene.host(), &format!("tc qdisc delete dev {link} ingress"));
+    scene.wait_until_cached(&stream);
+}
+
+#[test]
+fn the_cache_moves_behind_a_program_that_is_attached_later() {
+    let scene = Scene::new("fcforeign", 1, &[]);
+    let (stream, link) = (scene.tcp(scene.direct()), scene.link_of(&scene.client));
+    scene.wait_until_cached(&stream);
+    // With empty maps of its own, this copy passes every packet on, like a monitoring agent.
+    let object = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/flow-cache/bpf/flow_cache.o");
+    let mut ebpf = aya::Ebpf::load_file(object).unwrap();
+    let foreign: &mut SchedClassifier = ebpf.program_mut("mw_from_ether").unwrap().try_into().unwrap();
+    foreign.load().unwrap();
+    let host = scene.host().namespace();
+    host.run(|| foreign.attach(&link, Ingress).unwrap()).unwrap();
+    let index = sh(scene.host(), &format!("ip -o link show {link} | cut -d: -f1")).trim().parse().unwrap();
+    wait_until("the foreign program ahead of ours", || {
+        let order = host.run(|| tcx::programs(index, Direction::Ingress).unwrap()).unwrap();
+        order.len() == 2 && order[0] == foreign.info().unwrap().id()
+    });
     scene.wait_until_cached(&stream);
 }
