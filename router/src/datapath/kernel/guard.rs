@@ -183,6 +183,10 @@ fn pod_sources(rules: &mut Ruleset, clear: Option<&VxlanConfig>) {
 /// Exempts DNS from conntrack, where two simultaneous queries from one port race and the lost one causes a 5 s timeout.
 /// This also bypasses DNAT, so queries to the DNS Service address reach the local server.
 fn untrack_dns(rules: &mut Ruleset, overlay: &Overlay) {
+    // Every outer packet passes this chain, and set lookups cost more than comparisons.
+    if let Some(ports) = literal(BTreeSet::from_iter(overlay.dns.iter().map(|server| server.port()))) {
+        rules.add(DNS, format!("udp sport != {ports} udp dport != {ports}"), Accept);
+    }
     for (ip, family) in FAMILIES {
         let servers = Vec::from_iter(overlay.dns.iter().filter(|server| Ip::of(server.ip()) == ip));
         rules.elements(&format!("dns{family}"), servers.iter().map(|it| format!("{} . {}", it.ip(), it.port())));
@@ -233,12 +237,17 @@ fn hide(rules: &mut Ruleset, overlay: &Overlay) {
         return;
     }
     const ERRORS: &str = "destination-unreachable, time-exceeded, parameter-problem";
-    let own4 = overlay.own4.map(|own| (format!("ip daddr {own}"), format!("icmp type {{ echo-request, {ERRORS} }}")));
+    let own4 = overlay.own4.map(|own| ("ip daddr", IpAddr::V4(own), format!("icmp type {{ echo-request, {ERRORS} }}")));
     let own6 = overlay
         .own6
-        .map(|own| (format!("ip6 daddr {own}"), format!("icmpv6 type {{ echo-request, packet-too-big, {ERRORS} }}")));
-    for (own, icmp) in own4.into_iter().chain(own6) {
-        let others = format!("iifname != \"lo\" {own}");
+        .map(|own| ("ip6 daddr", IpAddr::V6(own), format!("icmpv6 type {{ echo-request, packet-too-big, {ERRORS} }}")));
+    let families = Vec::from_iter(own4.into_iter().chain(own6));
+    // Early exits, mainly for outer packets.
+    for (destination, own, _) in &families {
+        rules.add(Hide::NodeAddresses, format!("{destination} != {own}"), Accept);
+    }
+    for (destination, own, icmp) in families {
+        let others = format!("iifname != \"lo\" {destination} {own}");
         rules.add(Hide::NodeAddresses, format!("{others} ct state established,related"), Accept);
         rules.add(Hide::NodeAddresses, format!("{others} {icmp}"), Accept);
         let reject = Statement("reject with icmpx type admin-prohibited");

@@ -115,6 +115,8 @@ impl Perimeter {
     /// Runs in postrouting after source NAT, for packets that leave through an interface that is not ours.
     fn filter_outbound(&self, rules: &mut Ruleset, devices: &OverlayDevices) {
         rules.add(Guard::Perimeter, "ct state != established", Goto(TO_OUTSIDE));
+        // An early exit for outer VXLAN packets, which no later rule matches.
+        rules.add(TO_OUTSIDE, "ct state untracked meta iif 0", Accept);
         for (ip, family) in FAMILIES {
             rules.add(TO_OUTSIDE, format!("{ip} daddr @unlinked{family}"), Accept);
             rules.add(TO_OUTSIDE, format!("{ip} saddr @unmasqueraded{family}"), Accept);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{env, fs};
 
+use meshwork_api::model::StatusReport;
 use meshwork_image::Layer;
 use meshwork_lab::{Host, Lab};
 
@@ -48,6 +49,9 @@ fn upstream_suites_pass() {
     import_images(&lab.hosts()[..3]);
     cluster.shell(&install);
     kubeadm::wait_for_coredns(&cluster);
+
+    let cache = lab.host(1).get::<StatusReport>("/v1/status").unwrap().flow_cache.unwrap();
+    assert!(cache.enabled, "the DaemonSet runs without the flow cache: {cache:?}");
 
     // The fourth host is outside the cluster. Like the others, it has no route out of the lab.
     let mut runner = lab.host(4).namespace().command("sh").unwrap();
