@@ -184,8 +184,9 @@ fn pod_sources(rules: &mut Ruleset, clear: Option<&VxlanConfig>) {
 /// This also bypasses DNAT, so queries to the DNS Service address reach the local server.
 fn untrack_dns(rules: &mut Ruleset, overlay: &Overlay) {
     // Every outer packet passes this chain, and set lookups cost more than comparisons.
-    if let Some(ports) = literal(BTreeSet::from_iter(overlay.dns.iter().map(|server| server.port()))) {
-        rules.add(DNS, format!("udp sport != {ports} udp dport != {ports}"), Accept);
+    // nft 1.0 would merge two tests for inequality into one that either port satisfies.
+    if let Some(port) = overlay.dns.iter().map(|server| server.port()).max() {
+        rules.add(DNS, format!("udp sport > {port} udp dport > {port}"), Accept);
     }
     for (ip, family) in FAMILIES {
         let servers = Vec::from_iter(overlay.dns.iter().filter(|server| Ip::of(server.ip()) == ip));
