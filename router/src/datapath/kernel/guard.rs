@@ -319,7 +319,10 @@ mod tests {
 
     #[test]
     fn a_hidden_host_rejects_only_traffic_to_its_overlay_addresses() {
-        let rules = hides(&overlay(false));
+        let chain = hides(&overlay(false));
+        let (exits, rules) = chain.split_at(2);
+        assert!(exits[0].ends_with("ip daddr != 10.32.0.1 accept"), "{exits:?}");
+        assert!(exits[1].ends_with("ip6 daddr != fd4d:6573:6877:1::1 accept"), "{exits:?}");
         assert!(
             rules.iter().all(|rule| rule.contains("daddr 10.32.0.1 ") || rule.contains("daddr fd4d:6573:6877:1::1 "))
         );
