@@ -99,17 +99,20 @@ impl View<'_> {
             let is_latest = record.ballot.writer == peer && published.is_none_or(|it| it.round <= record.ballot.round);
             is_latest && record.write > 1 && record.owned.is_empty() && record.given.is_empty()
         });
+        // The ring also shows a transfer that the peer never accepted, which returns only after the removal.
+        let announced = published.filter(|it| it.leaves && !self.ring.remote().claims_space(peer)).map(|it| it.round);
         let round = published.filter(|it| it.leaves).map(|it| it.round).or(emptied.map(|record| record.ballot.round));
-        round.filter(|_| !self.ring.is_owner(peer))
+        announced.or(round.filter(|_| !self.ring.is_owner(peer)))
     }
 
     /// Whether no promise is expected of a peer any more. A removal stops counting once its writer is no member, so a newer node
-    /// can find revoked peers in gossip that seem never to have been removed. They cannot answer, and have nothing to report.
+    /// can find revoked or refused peers in gossip that seem never to have been removed. They cannot answer, and have nothing to report.
     pub(crate) fn has_departed(&self, peer: PeerId) -> bool {
         let was_emptied =
             || self.snapshot.record_of(peer).is_some_and(|it| it.ballot.writer != peer && it.owned.is_empty());
         let is_expelled = || {
-            self.ring.remote().distrust().is_revoked(peer)
+            let distrust = self.ring.remote().distrust();
+            (distrust.is_revoked(peer) || (distrust.excludes(peer) && !self.is_strict()))
                 && !self.ring.is_owner(peer)
                 && (self.peers.voter_table().get(peer).admitted.is_none() || was_emptied())
         };

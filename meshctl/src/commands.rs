@@ -70,6 +70,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Flows(arguments) => crate::flows::run(global, &client, arguments),
         Command::Route { command: RouteCommand::Multicast } => show(global, &client, table::multicast),
         Command::Ipam { command: Some(IpamCommand::Trust) } => trust(global, &client),
+        Command::Ipam { command: Some(IpamCommand::Adopt) } => adopt(global, &client),
         Command::Ipam { command: Some(IpamCommand::Check) } => show(global, &client, table::findings),
         Command::Ipam { command: Some(IpamCommand::Reclaim { dry_run }) } => {
             let reclaimed: Reclaimed = client.post("/v1/ipam/reclaim", &Reclaim { dry_run: *dry_run })?;
@@ -168,6 +169,11 @@ fn trust(global: &Global, client: &Client) -> anyhow::Result<bool> {
     let response: Done = client.post("/v1/ipam/trust", &Done {})?;
     let text = "this node now trusts its stored address blocks without confirmation from peers; see `meshctl ipam`\n";
     done(print(global.output, &response, |_, _| text.to_owned()))
+}
+
+fn adopt(global: &Global, client: &Client) -> anyhow::Result<bool> {
+    let response: Done = client.post("/v1/ipam/adopt", &Done {})?;
+    done(print(global.output, &response, |_, _| "this node has adopted the addresses; see `meshctl ipam`\n".to_owned()))
 }
 
 /// Prints one dial target per line, like `weave status targets`.

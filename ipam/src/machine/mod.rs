@@ -56,6 +56,7 @@ use crate::recovery::claims::Claims;
 use crate::recovery::{Recovery, RecoveryMode};
 use crate::removal::Removals;
 use crate::removal::automatic::AutoRemoval;
+use crate::removal::unowned::Unowned;
 use crate::ring::{Ownership, RingState};
 use crate::snapshot::{Change, Snapshot};
 use crate::status::{Diagnostics, Status};
@@ -97,6 +98,7 @@ pub struct Ipam {
     claims: Claims,
     removals: Removals,
     auto_removal: AutoRemoval,
+    unowned: Unowned,
     admission: Admission,
     publisher: Publisher,
 
@@ -148,6 +150,7 @@ impl Ipam {
             claims: Claims::default(),
             removals: Removals::default(),
             auto_removal: AutoRemoval::default(),
+            unowned: Unowned::default(),
             admission: Admission::default(),
             publisher: Publisher::new(),
             agenda: Agenda { reconcile: true, ..Agenda::default() },
@@ -253,6 +256,14 @@ impl Ipam {
         }
     }
 
+    /// Takes the addresses that the status reports as unowned. The decision has no changes if there are none.
+    pub fn adopt_unowned(&mut self) -> Decision {
+        let mut out = Decision::default();
+        self.unowned.adopt(view!(self), &mut out);
+        self.write_record(&mut out);
+        out
+    }
+
     /// The prefixes of all pools.
     pub fn pool_prefixes(&self) -> impl Iterator<Item = Ipv4Net> {
         self.space.pools().iter().map(|(_, prefix)| prefix)
@@ -345,7 +356,7 @@ impl Ipam {
     #[must_use]
     pub fn status(&self) -> Status {
         let mut status = self.diagnostics().status(view!(self));
-        if let Some(reason) = self.auto_removal.stall_reason(view!(self)) {
+        for reason in self.auto_removal.stall_reason(view!(self)).into_iter().chain(self.unowned.warning().as_deref()) {
             status.reason = format!("{}; {reason}", status.reason);
         }
         status
@@ -423,6 +434,7 @@ impl Ipam {
         // Open transfers to a removed peer may now return to this node.
         self.agenda.reconcile |= self.peers.update_removed(&self.snapshot);
         self.admission.mark_stale();
+        self.unowned.schedule(self.now);
         if self.claims.drop_removed(&self.peers) {
             self.rebuild();
         }

@@ -35,6 +35,7 @@ impl Ipam {
         self.dispatch(input, &mut out);
         let voters = self.admission.review(view!(self));
         self.peers.voter_table_mut().apply(voters);
+        self.unowned.scan(view!(self));
         self.finish_requests(&mut out);
         if !out.has_changes() {
             self.advance(random, &mut out);
@@ -67,6 +68,7 @@ impl Ipam {
             self.transfers.poll_timeout(view, &self.writer),
             self.removals.poll_timeout(view, self.agenda.storage_retry),
             self.auto_removal.poll_timeout(),
+            self.unowned.poll_timeout(),
             self.admission.poll_timeout(),
             self.witness.poll_timeout(view),
             self.drain.poll_timeout(self.now, &self.donor),

@@ -1,5 +1,5 @@
-//! Selects peers to remove without an operator: those that drained and stopped, silent ephemeral ones, and optionally
-//! all that stay dead. Only permanent nodes remove, so that the removal and the reclaimed blocks outlast the workers.
+//! Selects peers to remove without an operator: those that drained and stopped, silent ephemeral ones, those whose removal
+//! was forgotten, and optionally all that stay dead. Only permanent nodes remove, so that the removal and the reclaimed blocks outlast the workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,6 +27,8 @@ pub(crate) enum Trigger {
     Departed { round: u32 },
     /// The peer has been unreachable for the configured time.
     Dead,
+    /// The peer was removed in this round, by a node that no longer publishes that.
+    Forgotten { round: u32 },
 }
 
 /// The periodic scan of unreachable peers. It runs only while there are candidates.
@@ -86,12 +88,13 @@ impl AutoRemoval {
         self.retry_at.retain(|_, at| view.now < *at);
         let earlier = view.reachable_in_range().filter(|peer| *peer < view.me && !view.peers.is_ephemeral(*peer));
         let stagger = STAGGER * earlier.count() as u32;
-        let peers: BTreeSet<PeerId> = voters.iter().chain(view.peers.ephemeral().keys().copied()).collect();
+        let peers: BTreeSet<PeerId> =
+            voters.iter().chain(view.peers.ephemeral().keys().copied()).chain(awaited(view)).collect();
         for (peer, absent) in peers.into_iter().filter_map(|peer| Some((peer, view.absent_since(peer)?))) {
             let Some((trigger, delay)) = self.trigger(view, peer) else { continue };
             self.scan_at = Some(view.now + SCAN_INTERVAL);
             let since = match trigger {
-                Trigger::Departed { .. } => Some(absent),
+                Trigger::Departed { .. } | Trigger::Forgotten { .. } => Some(absent),
                 Trigger::Dead => self.majority_since.map(|since| since.max(absent)),
             };
             let has_waited = since.is_some_and(|since| view.now.duration_since(since) >= delay.saturating_add(stagger));
@@ -113,12 +116,36 @@ impl AutoRemoval {
                 let has_announced = view.peers.get(peer).is_some_and(|member| member.deed.leaves);
                 Some((Trigger::Departed { round }, if has_announced { DEPARTURE_DELAY } else { DEAD_AFTER }))
             }
+            _ if let Some(round) = forgotten_removal(view, peer) => Some((Trigger::Forgotten { round }, DEAD_AFTER)),
             _ => {
                 let announced = view.peers.ephemeral().get(&peer).map(|timeout| DEAD_AFTER.max(*timeout));
                 Some((Trigger::Dead, announced.or(self.timeout)?))
             }
         }
     }
+}
+
+/// The former members on which removals or open transfers depend.
+fn awaited(view: &View<'_>) -> impl Iterator<Item = PeerId> {
+    let records = view.snapshot.wards.values().filter_map(|state| state.deed.as_ref()).chain(view.snapshot.record());
+    let recipients = records.flat_map(|record| &record.given).map(|transfer| transfer.part.owner);
+    let peers = view.all_nodes_except(view.me).into_iter().chain(recipients);
+    peers.filter(|peer| {
+        !view.peers.is_reachable(*peer)
+            && (view.drained_in(*peer).is_some() || forgotten_removal(view, *peer).is_some())
+    })
+}
+
+/// The round in which this node's disk shows a peer as removed. A revoked node's removals stay undone.
+fn forgotten_removal(view: &View<'_>, peer: PeerId) -> Option<u32> {
+    let distrust = view.ring.remote().distrust();
+    let written = view.snapshot.record_of(peer).map(|record| record.ballot).filter(|ballot| ballot.writer != peer);
+    let is_undone = written.map_or(distrust.has_revocations(), |ballot| distrust.is_revoked(ballot.writer));
+    let round = written.map(|ballot| ballot.round).or(view.peers.voter_table().get(peer).settled)?;
+    let has_returned = view.peers.known_round(view.snapshot, peer) >= round;
+    // A remover's write arrives before its gossip.
+    let has_remover = written.is_some_and(|ballot| view.peers.is_reachable(ballot.writer));
+    (!view.is_strict() && !has_remover && !has_returned && (!is_undone || distrust.is_revoked(peer))).then_some(round)
 }
 
 fn is_in_majority(view: &View<'_>, voters: &Voters) -> bool {

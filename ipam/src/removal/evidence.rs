@@ -50,7 +50,7 @@ pub(super) fn covers_unwitnessed_writes(view: &View<'_>, peer: PeerId, prepare: 
 }
 
 pub(super) fn has_majority(view: &View<'_>, prepare: &PreparePhase) -> bool {
-    Voters::new(view).more_than_half(|node| prepare.has_promise(node))
+    Voters::new(view).without_revoked(view).more_than_half(|node| prepare.has_promise(node))
 }
 
 /// Whether every node that has not promised has drained or is removed. Even if such nodes are running in another
@@ -64,6 +64,9 @@ pub(super) fn confirms(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, tr
     match trigger {
         Trigger::Departed { round } => {
             prepare.latest().is_none_or(|record| record.owned.is_empty() && record.ballot.round <= round)
+        }
+        Trigger::Forgotten { round } => {
+            has_majority(view, prepare) && prepare.latest_by_owner().is_none_or(|record| record.ballot.round < round)
         }
         Trigger::Dead => {
             // A node that never admitted the peer may have joined a minority, and mistake other newcomers for voters.

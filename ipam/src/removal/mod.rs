@@ -3,10 +3,12 @@
 //! Only the fact of the removal is stored locally. If the remover dies, the next one continues from the record.
 
 pub(crate) mod automatic;
+mod disputes;
 mod evidence;
 mod leftovers;
 pub(crate) mod pending;
 pub(crate) mod reclaim;
+pub(crate) mod unowned;
 pub(crate) mod write;
 
 use std::collections::BTreeMap;
@@ -57,7 +59,11 @@ impl Removals {
     /// Starts a removal that no operator requested.
     pub(crate) fn start_automatic(&mut self, view: &View<'_>, peer: PeerId, trigger: Trigger) {
         if !self.pending.contains_key(&peer) {
-            let reason = if matches!(trigger, Trigger::Dead) { "dead" } else { "drained" };
+            let reason = match trigger {
+                Trigger::Departed { .. } => "drained",
+                Trigger::Dead => "dead",
+                Trigger::Forgotten { .. } => "its earlier remover has left",
+            };
             tracing::info!(%peer, reason, "removing an unreachable peer automatically");
             self.start(view, peer).set_trigger(trigger);
         }

@@ -14,6 +14,7 @@ use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, OwnershipRecord, Transfer};
 use crate::peers::{Peers, list_peers};
 use crate::removal::automatic::Trigger;
+use crate::removal::disputes::has_open_dispute;
 use crate::removal::evidence::{
     confirms, covers_unwitnessed_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
 };
@@ -256,8 +257,11 @@ impl PendingRemoval {
         // A repeated removal looks for blocks that the witnesses did not know of.
         let has_quorum = history.acquisitions(peer) == 0 && witnesses_suffice(view, peer, prepare, is_overdue);
         let is_justified = self.trigger.is_none_or(|trigger| confirms(view, peer, prepare, trigger));
-        let is_complete =
-            || covers_unwitnessed_writes(view, peer, prepare) && missed_blocks(view, peer, prepare).is_empty();
+        let is_complete = || {
+            covers_unwitnessed_writes(view, peer, prepare)
+                && missed_blocks(view, peer, prepare).is_empty()
+                && !has_open_dispute(view, peer, prepare)
+        };
         let evidence = if has_quorum && is_justified && is_complete() {
             Evidence::Quorum
         } else if (has_quorum || is_overdue) && !prepare.widen(view.all_nodes_except(peer), view.peers.removed()) {
@@ -276,7 +280,7 @@ impl PendingRemoval {
             // Dead peers may be each other's witnesses. Once all are marked as removed, the other nodes are unanimous.
             let is_supported = || match self.trigger {
                 Some(Trigger::Departed { .. }) => view.peers.is_ephemeral(peer) || lacks_only_departed(view, prepare),
-                Some(Trigger::Dead) | None => {
+                Some(Trigger::Dead | Trigger::Forgotten { .. }) | None => {
                     has_quorum || (!view.has_other_range(peer) && has_majority(view, prepare))
                 }
             };

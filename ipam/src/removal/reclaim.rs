@@ -6,9 +6,9 @@ use crate::RingId;
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Block, MAX_RECORD_BLOCKS, MAX_TRANSFERS, OwnershipRecord, Transfer};
 use crate::ownership::writer::RecordWriter;
+use crate::removal::disputes::credible_record;
 use crate::removal::write::Evidence;
 use crate::ring::blocks::{sign_entry, still_owned, superseding_entry};
-use crate::ring::discard::credible_record;
 use crate::transfer::Transfers;
 use crate::view::View;
 
@@ -26,7 +26,7 @@ pub(super) fn first_write(
     let (ballot, has_quorum) = (prepare.ballot(), evidence == Evidence::Quorum);
     let latest = prepare.latest().cloned().unwrap_or_else(|| OwnershipRecord::empty(ballot));
     let distrust = view.ring.remote().distrust();
-    let latest = if distrust.excludes(peer) { credible_record(view, peer, latest) } else { latest };
+    let latest = if distrust.excludes(peer) { credible_record(view, peer, prepare, latest) } else { latest };
     // A strict quorum knows every transfer. Otherwise, only the recipient may know.
     let uncommitted =
         view.ring.remote().uncommitted(prepare.unpublished().filter(|_| !(has_quorum && view.is_strict())));

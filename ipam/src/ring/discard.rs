@@ -8,10 +8,8 @@ use meshwork_wire::{Order, PeerId, Version};
 use tracing::warn;
 
 use crate::effect::Decision;
-use crate::ownership::record::{Block, OwnershipRecord, Transfer};
 use crate::ring::blocks::superseding_entry;
-use crate::ring::map::Ring;
-use crate::ring::prefix::{overlap, remainder};
+use crate::ring::prefix::remainder;
 use crate::snapshot::{BlockState, Change, HeldBlock};
 use crate::view::View;
 
@@ -76,37 +74,4 @@ fn replace_marker(view: &View<'_>, prefix: Ipv4Net, held: &HeldBlock, claimant: 
     for (piece, Order { epoch, version, peer: owner }) in markers {
         out.put_block(piece, RingBlock { ring, epoch, version, owner, gift: None }, BlockState::Overtaken);
     }
-}
-
-/// A distrusted peer's record, with the blocks of this range replaced by those that only the peer claims. The peer wrote
-/// the record, so it may list other nodes' addresses and omit its own.
-pub(crate) fn credible_record(view: &View<'_>, peer: PeerId, mut record: OwnershipRecord) -> OwnershipRecord {
-    let (remote, distrust) = (view.ring.remote(), view.ring.remote().distrust());
-    let Some(ring) = view.ring.id() else { return record };
-    let is_local = |prefix: Ipv4Net| overlap(prefix, view.config.range4);
-    // The recipient may have accepted such a transfer, and is asked.
-    let is_credible = |Transfer { prefix, part, .. }: &Transfer| {
-        let has_recipient = part.owner == view.me || view.peers.get(part.owner).is_some();
-        let is_valid = remote.fits(*prefix) && part.ring == ring && !distrust.excludes(part.owner);
-        has_recipient && is_valid && view.ring.unclaimed(*prefix) == [*prefix]
-    };
-    let given = record.given.extract_if(.., |transfer| is_local(transfer.prefix) && !is_credible(transfer));
-    let given = given.map(|Transfer { prefix, part, .. }| Block { prefix, epoch: part.epoch, version: part.version });
-    let listed: Vec<Block> = record.owned.extract_if(.., |block| is_local(block.prefix)).chain(given).collect();
-
-    let mut claims = Ring::default();
-    for Block { prefix, epoch, version } in listed.into_iter().filter(|block| remote.fits(block.prefix)) {
-        claims.merge(prefix, distrust.lower(Order { epoch, version, peer }));
-    }
-    for (prefix, order) in remote.discarded().iter().filter(|(_, order)| order.peer == peer) {
-        claims.merge(prefix, order);
-    }
-    for (claim, Order { epoch, version, .. }) in claims.iter() {
-        for piece in view.ring.unclaimed(claim) {
-            let rest = remainder(piece, record.given.iter().map(|transfer| transfer.prefix));
-            record.owned.extend(rest.into_iter().map(|prefix| Block { prefix, epoch, version }));
-            record.ring = ring;
-        }
-    }
-    record
 }

@@ -174,7 +174,7 @@ impl RingState {
     }
 
     /// The parts of a prefix that neither this node nor a believed peer claims.
-    pub(crate) fn unclaimed(&self, prefix: Ipv4Net) -> Vec<Ipv4Net> {
+    fn unclaimed(&self, prefix: Ipv4Net) -> Vec<Ipv4Net> {
         let own = self.held.within(prefix).into_iter().filter(|(_, order)| order.peer == self.me);
         remainder(prefix, own.chain(self.remote.ring().within(prefix)).map(|(piece, _)| piece))
     }

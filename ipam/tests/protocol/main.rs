@@ -16,6 +16,7 @@ mod lossless;
 mod mesh;
 mod model;
 mod removals;
+mod replacements;
 mod revocation;
 mod turnover;
 mod uncommitted;

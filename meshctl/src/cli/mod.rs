@@ -329,6 +329,11 @@ pub(crate) enum IpamCommand {
     ///
     /// Use this only if the witnesses are permanently lost. If the disk was rolled back, two pods may get one address.
     Trust,
+    /// Take the addresses that have no known owner
+    ///
+    /// Run this on one node, and only if every node reports such addresses. If their owner is merely cut off, its pods lose
+    /// their addresses when it returns.
+    Adopt,
     /// List floating addresses, their holders and the pods that declare them
     ///
     /// With --wait, waits until every floating address has a holder.

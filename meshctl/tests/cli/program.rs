@@ -28,6 +28,7 @@ fn an_absent_daemon_is_exit_code_3_with_a_hint() {
         "connections -o json",
         "ipam status",
         "ipam trust",
+        "ipam adopt",
         "connect 10.0.0.1",
         "peer remove h3 --force",
         "drain",

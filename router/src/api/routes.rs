@@ -75,6 +75,7 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/flows/map", post(flows::map))
         .route("/v1/ipam", get(ipam))
         .route("/v1/ipam/trust", post(trust))
+        .route("/v1/ipam/adopt", post(adopt))
         .route("/v1/ipam/check", get(leases::check))
         .route("/v1/ipam/reservations", post(leases::reserve))
         .route("/v1/ipam/reclaim", post(leases::reclaim))
@@ -193,6 +194,14 @@ async fn trust(State(services): State<Services>) -> Reply<Done> {
     ensure_queued(services.allocator.input(Input::Trust))?;
     services.node.disk_trusted().await?;
     Ok(Json(Done {}))
+}
+
+async fn adopt(State(services): State<Services>) -> Reply<Done> {
+    let cause = "cannot adopt addresses: this node reports none without an owner, or has no room for more blocks";
+    let remedy = "remove all dead peers, and wait until `meshctl ipam` reports unowned addresses";
+    let refusal = || ApiError::new(StatusCode::CONFLICT, "nothing_to_adopt", cause, remedy);
+    let outcome = services.allocator.adopt_unowned().await;
+    outcome.map_err(|error| ApiError::of_lease(&error, error.to_string()))?.then_some(Json(Done {})).ok_or_else(refusal)
 }
 
 fn ensure_queued(is_queued: bool) -> Result<(), ApiError> {

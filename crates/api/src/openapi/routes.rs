@@ -63,6 +63,7 @@ pub(super) fn describe(api: &mut Document) {
 
     api.get("/v1/ipam", "Show the ring, witnesses and leases").returns::<model::Ipam>();
     api.get("/v1/ipam/check", "List IPAM inconsistencies").returns::<check::Check>();
+    api.post("/v1/ipam/adopt", "Take the addresses that have no known owner").returns::<model::Done>();
     api.post("/v1/ipam/trust", "Accept the local IPAM state without witnesses").returns::<model::Done>();
     api.post("/v1/ipam/reservations", "Lease these addresses only on request (used by mesh-cluster)")
         .body::<model::Reservations>()

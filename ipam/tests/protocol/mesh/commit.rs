@@ -34,6 +34,13 @@ impl World {
         self.fail(|| format!("node {node} is in a busy loop"));
     }
 
+    /// `meshctl ipam adopt`.
+    pub fn adopt_unowned(&mut self, node: usize) {
+        let decision = self.nodes[node].ipam.as_mut().unwrap().adopt_unowned();
+        self.execute_decision(node, decision);
+        self.input(node, Input::Tick);
+    }
+
     pub fn is_due(&self, node: usize) -> bool {
         let timeout = self.nodes[node].ipam.as_ref().and_then(Ipam::poll_timeout);
         self.nodes[node].is_running() && timeout.is_some_and(|timeout| timeout <= self.now)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use meshwork_ipam::{Effect, Input, Member};
+use meshwork_ipam::{Distrust, Effect, Input, Member};
 use meshwork_wire::record::Ranges;
 use meshwork_wire::{MemberState, PeerId};
 
@@ -144,6 +144,7 @@ impl World {
                 ipam.set_small_block_peers(members.keys().copied().filter(|peer| older != Some(*peer)).collect());
             }
             self.announce_ephemeral(node);
+            self.announce_distrust(node);
             self.input(node, Input::Members(members));
         }
     }
@@ -154,6 +155,28 @@ impl World {
         let known = this.seen.keys().chain(&this.roster).chain([&node]).map(|other| &self.nodes[*other]);
         let nodes = known.filter(|other| other.is_ephemeral).map(|other| (other.id, EPHEMERAL_TIMEOUT)).collect();
         self.nodes[node].ipam.iter_mut().zip([nodes]).for_each(|(ipam, nodes)| ipam.set_ephemeral_nodes(nodes));
+    }
+
+    /// Revokes a destroyed node.
+    pub fn revoke(&mut self, node: usize) {
+        self.revoked.insert(node);
+        (0..self.nodes.len()).for_each(|node| self.update_members(node, true));
+    }
+
+    /// Replaces the secret, which the destroyed nodes then lack.
+    pub fn rotate(&mut self) {
+        self.refused = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_destroyed).collect();
+        (0..self.nodes.len()).for_each(|node| self.update_members(node, true));
+    }
+
+    /// Revocations are stored, but only gossip shows that a peer lacks the secret.
+    pub fn announce_distrust(&mut self, node: usize) {
+        let revoked = self.revoked.iter().map(|peer| self.id(*peer)).collect();
+        let unproven = self.refused.iter().filter(|peer| self.nodes[node].seen.contains_key(peer));
+        let distrust = Distrust::new(revoked, unproven.map(|peer| self.id(*peer)), self.revoked.len());
+        if let Some(ipam) = self.nodes[node].ipam.as_mut().filter(|_| distrust != Distrust::default()) {
+            ipam.set_distrust(distrust);
+        }
     }
 
     pub fn older_peer(&self) -> Option<PeerId> {

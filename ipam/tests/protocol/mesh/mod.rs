@@ -114,6 +114,9 @@ pub struct World {
     transfers: BTreeSet<(usize, usize, Ipv4Net)>,
     pub stats: Stats,
     range: Ipv4Net,
+    revoked: BTreeSet<usize>,
+    /// The nodes that lack the current secret.
+    refused: BTreeSet<usize>,
     in_flight: Vec<Envelope>,
     tokens: u64,
     processes: u64,
@@ -157,6 +160,8 @@ impl World {
             transfers: BTreeSet::new(),
             stats: Stats::default(),
             range,
+            revoked: BTreeSet::new(),
+            refused: BTreeSet::new(),
             in_flight: Vec::new(),
             tokens: 0,
             processes: 0,
@@ -179,6 +184,7 @@ impl World {
     pub fn add(&mut self, init: Init, range: Ipv4Net, side: usize) -> usize {
         let node = self.nodes.len();
         self.nodes.push(Node { side, ..Node::new(node, init, range) });
+        self.trace.add_peer(self.id(node));
         self.start(node);
         node
     }
@@ -187,6 +193,7 @@ impl World {
     pub fn add_ephemeral(&mut self, side: usize) -> usize {
         let node = self.nodes.len();
         self.nodes.push(Node { side, is_ephemeral: true, ..Node::new(node, Init::Join, self.range) });
+        self.trace.add_peer(self.id(node));
         self.start(node);
         node
     }

@@ -54,6 +54,7 @@ impl World {
         let own = Published { stamp: (incarnation, 1), process: self.processes, ..Published::default() };
         self.nodes[node].own = Rc::new(own);
         self.announce_ephemeral(node);
+        self.announce_distrust(node);
         self.input(node, Input::Started);
         // As in the daemon, a lone node gets an empty member list.
         self.update_members(node, self.nodes.iter().any(|other| other.is_ephemeral));

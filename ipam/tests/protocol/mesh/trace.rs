@@ -24,6 +24,10 @@ impl Trace {
         Self { began, peers, lines: is_kept.then(VecDeque::new), has_ended: false }
     }
 
+    pub fn add_peer(&mut self, peer: PeerId) {
+        self.peers.push(peer);
+    }
+
     /// Block requests would flood the trace, so they are included only if `CHATTER` is set.
     pub fn includes(&self, message: &Message) -> bool {
         let is_request = matches!(message, Message::Ask(_) | Message::Denied { .. });

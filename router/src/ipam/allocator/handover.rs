@@ -109,6 +109,7 @@ fn reject(request: Request, owned: u64) -> Option<Request> {
         Request::Lease { reply, .. } => drop(reply.send(Err(busy()))),
         Request::Release { reply, .. } | Request::ReleaseUnchanged { reply, .. } => drop(reply.send(Err(busy()))),
         Request::Remove { reply, .. } => drop(reply.send(Err(RemovalError::NotReady(reason())))),
+        Request::AdoptUnowned { reply } => drop(reply.send(Err(busy()))),
         // The sidecar repeats it.
         Request::Reserve(_) => {}
         Request::Leave { reply, .. } => drop(reply.send(Err(LeaveError { addresses: owned, reason: reason() }))),

@@ -265,6 +265,13 @@ impl Allocator {
         answer.await.unwrap_or_else(|_| Err(left(gone())))
     }
 
+    /// Takes the addresses that the status reports as unowned. Returns whether it took any.
+    pub(crate) async fn adopt_unowned(&self) -> Result<bool, LeaseError> {
+        let (reply, answer) = oneshot::channel();
+        self.request(Request::AdoptUnowned { reply })?;
+        answer.await.unwrap_or_else(|_| Err(gone()))
+    }
+
     /// Queues the end of a drain. Returns false if the queue is full.
     pub(crate) fn cancel_drain(&self) -> bool {
         self.requests.try_send(Request::CancelDrain).is_ok()

@@ -41,6 +41,7 @@ pub(super) enum Request {
     Remove { peer: PeerId, force: bool, deadline: Instant, reply: oneshot::Sender<Result<u64, RemovalError>> },
     Leave { deadline: Instant, reply: oneshot::Sender<Result<(), LeaveError>> },
     CancelDrain,
+    AdoptUnowned { reply: oneshot::Sender<Result<bool, LeaseError>> },
     CatchUp { incarnation: Incarnation, former: Input },
     Above(Incarnation),
     SmallBlockPeers(BTreeSet<PeerId>),
@@ -233,6 +234,13 @@ impl Worker {
             Request::Leave { deadline, reply } => {
                 let token = self.token(Reply::Leave(reply));
                 self.decide(Input::Leave { token, deadline });
+            }
+            Request::AdoptUnowned { reply } => {
+                let decision = self.ipam.adopt_unowned();
+                let has_adopted = !decision.changes.is_empty();
+                self.commit(decision);
+                let error = self.write_error.clone().filter(|_| has_adopted).map(LeaseError::Storage);
+                drop(reply.send(error.map_or(Ok(has_adopted), Err)));
             }
             Request::CancelDrain => {
                 self.ipam.cancel_drain();

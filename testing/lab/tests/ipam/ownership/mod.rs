@@ -6,6 +6,7 @@ mod outages;
 mod recovery;
 mod removal;
 mod turnover;
+mod unowned;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
