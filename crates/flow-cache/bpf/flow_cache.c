@@ -107,6 +107,12 @@ struct candidate {
     __u32 samples;
 };
 
+/* The daemon writes this, the only global variable. Reading it is cheaper than a map lookup. */
+volatile struct {
+    __u32 revision; /* incremented to revoke all permits */
+    __u32 connections;
+} control;
+
 struct totals {
     __u64 packets;
     __u64 native_sent_bytes;
@@ -125,8 +131,6 @@ struct totals {
 /* The loader sets the sizes of the hash maps. */
 MAP(mw_flows, BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC, 1, struct tuple, struct flow);
 MAP(mw_links, BPF_MAP_TYPE_HASH, 0, 1, __u32, __u32);
-/* The daemon increments it to revoke all permits. */
-MAP(mw_revision, BPF_MAP_TYPE_ARRAY, 0, 1, __u32, __u32);
 MAP(mw_candidates, BPF_MAP_TYPE_ARRAY, 0, 1 << CANDIDATE_BITS, __u32, struct candidate);
 MAP(mw_tickets, BPF_MAP_TYPE_PERCPU_ARRAY, 0, TICKETS, __u32, struct ticket);
 MAP(mw_totals, BPF_MAP_TYPE_PERCPU_ARRAY, 0, 1, __u32, struct totals);
@@ -356,6 +360,8 @@ static __always_inline void issue_ticket(struct __sk_buff *skb, struct packet *p
 
 static __always_inline int ingress(struct __sk_buff *skb, struct format format)
 {
+    if (!control.connections)
+        return TC_ACT_UNSPEC;
     struct packet *packet = parse(skb, format);
     if (!packet || skb->pkt_type != PACKET_HOST)
         return TC_ACT_UNSPEC;
@@ -368,10 +374,7 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
     if (format.link_header)
         __builtin_memcpy(packet->origin.mac, &packet->macs[3], ETH_ALEN);
     packet->now = bpf_ktime_get_ns();
-    const __u32 *revision = element(&mw_revision, packet, 0);
-    if (!revision)
-        return TC_ACT_UNSPEC;
-    packet->revision = *revision;
+    packet->revision = control.revision;
     /* This may be a forgery, which must not affect the flow. */
     if (!equal(&flow->origin, &packet->origin, sizeof(struct origin))) {
         issue_ticket(skb, packet);
@@ -478,7 +481,7 @@ static __always_inline int egress(struct __sk_buff *skb, struct format format)
         return TC_ACT_UNSPEC;
     if (skb->tc_index)
         redeem_ticket(skb, format, packet);
-    else
+    else if (packet->tuple.protocol != IPPROTO_TCP || !(transport(packet, format)->flags & TCP_FIN_SYN_RST))
         sample(packet);
     return TC_ACT_UNSPEC;
 }

@@ -24,7 +24,8 @@ struct Cached {
 
 pub(crate) struct Connections {
     flows: maps::HashMap<MapData, Key, Flow>,
-    revision: Array<MapData, u32>,
+    control: Array<MapData, [u32; 2]>,
+    revision: u32,
     conntrack: Conntrack,
     /// By conntrack ID.
     cached: HashMap<u32, Cached>,
@@ -54,7 +55,8 @@ impl Connections {
     pub(crate) fn new(programs: &mut Programs) -> Result<Self> {
         Ok(Self {
             flows: programs.take_map("mw_flows")?,
-            revision: programs.take_map("mw_revision")?,
+            control: programs.take_map(".bss")?,
+            revision: 0,
             conntrack: Conntrack::open()?,
             cached: HashMap::new(),
             ids: HashMap::new(),
@@ -75,9 +77,16 @@ impl Connections {
     }
 
     pub(crate) fn revoke_permits(&mut self) {
-        if let Err(error) = self.revision.get(&0, 0).and_then(|old| self.revision.set(0, old.wrapping_add(1), 0)) {
+        self.revision = self.revision.wrapping_add(1);
+        if let Err(error) = self.write_control() {
             tracing::warn!(%error, "failed to revoke the flow cache's permits; they expire within 10 ms");
         }
+    }
+
+    /// Writes the programs' variable `control`.
+    fn write_control(&mut self) -> Result<()> {
+        let written = self.control.set(0, [self.revision, self.cached.len() as u32], 0);
+        written.map_err(|error| Error::ebpf("update the flow cache's state", &error))
     }
 
     pub(crate) fn bytes(&self, id: u32) -> [u64; 2] {
@@ -109,6 +118,7 @@ impl Connections {
         }
         let is_internal = in_mesh(&entry, mesh) == [true; 2];
         self.cached.insert(entry.id, Cached { entry, is_internal, sweeps: 0, bytes_at_sweep: None });
+        self.write_control()?;
         for (key, opposite) in keys.into_iter().zip(entry.tuples.into_iter().rev()) {
             self.ids.insert(key, entry.id);
             let inserted = self.flows.insert(key, layout::flow(opposite, is_internal), 0);
@@ -149,7 +159,7 @@ impl Connections {
         if !is_closed && let Some(current) = self.conntrack.established(entry.tuples[0])?.filter(|it| it.is_relaxed()) {
             self.conntrack.resume(&current)?;
         }
-        Ok(())
+        self.write_control()
     }
 }
 

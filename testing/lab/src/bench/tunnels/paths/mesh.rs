@@ -4,7 +4,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use meshwork_api::model::PathKind;
+use meshwork_api::model::{PathKind, StatusReport};
 use meshwork_api::policy::PolicyList;
 use meshwork_api::service::Services;
 
@@ -97,6 +97,12 @@ impl Mesh {
         };
         switching::wait_for(one, two, server, kind)?;
         switching::wait_for(two, one, client, kind)
+    }
+
+    /// Whether the first node's flow cache has forwarded any packet.
+    pub(super) fn has_used_cache(&self) -> Result<bool> {
+        let report: StatusReport = self.lab.host(1).get("/v1/status")?;
+        Ok(report.flow_cache.is_some_and(|cache| cache.packets > 0))
     }
 
     pub(super) fn down(self) -> Result<()> {

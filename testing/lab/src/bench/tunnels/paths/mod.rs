@@ -93,6 +93,11 @@ pub fn run(options: &Options) -> Result<()> {
         say!("measuring {}", row.label());
         let (meshes, plain) = ([Mesh::up(&first, row)?, Mesh::up(&second, row)?], plain_lab(&plain_name)?);
         results.push((row, row.compare(options, &meshes, &plain)?));
+        if row != Row::Connections && options.compare.is_none() && !meshes[0].has_used_cache()? {
+            return Err(Error::Unproven(
+                "cannot measure the flow cache: it forwarded nothing; it needs root and Linux 6.6".to_owned(),
+            ));
+        }
         meshes.into_iter().try_for_each(Mesh::down)?;
         plain.down()?;
     }
