@@ -62,6 +62,11 @@ impl Distrust {
         self.revoked.contains(&peer)
     }
 
+    /// The nodes of a revoked cluster are recognised only while gossip has them.
+    pub(crate) fn may_be_revoked(&self, peer: PeerId) -> bool {
+        self.is_revoked(peer) || self.revocations > self.revoked.len()
+    }
+
     pub(crate) fn has_revocations(&self) -> bool {
         self.revocations > 0
     }

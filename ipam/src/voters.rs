@@ -31,7 +31,7 @@ pub struct VoterRecord {
 }
 
 impl VoterRecord {
-    fn is_voter(&self) -> bool {
+    pub(crate) fn is_voter(&self) -> bool {
         self.admitted.is_some() && self.retired.is_none()
     }
 }

@@ -173,7 +173,9 @@ fn trust(global: &Global, client: &Client) -> anyhow::Result<bool> {
 
 fn adopt(global: &Global, client: &Client) -> anyhow::Result<bool> {
     let response: Done = client.post("/v1/ipam/adopt", &Done {})?;
-    done(print(global.output, &response, |_, _| "this node has adopted the addresses; see `meshctl ipam`\n".to_owned()))
+    done(print(global.output, &response, |_, _| {
+        "this node has adopted unowned addresses; see `meshctl ipam`\n".to_owned()
+    }))
 }
 
 /// Prints one dial target per line, like `weave status targets`.

@@ -97,7 +97,15 @@ impl Witness {
         let was_skipped = doubts != NEVER && doubts / REMOVAL_STRIDE != view.snapshot.doubts / REMOVAL_STRIDE;
         let is_alive = from == owner || view.peers.is_alive(owner);
         let last_seen = if is_alive { view.now } else { view.peers.last_seen(owner).unwrap_or(view.started) };
-        let is_complete = !is_reclaiming(view, removed, owner, from) && unpublished(view).count() <= MAX_UNPUBLISHED;
+        // A distrusted owner's record may list a block that this node has begun to give away.
+        let is_given = |prefix| {
+            view.snapshot.parts.get(prefix).is_some_and(|held| matches!(held.holding, BlockState::Given { .. }))
+        };
+        let hides_transfer =
+            view.ring.remote().distrust().excludes(owner) && view.snapshot.uncommitted().iter().any(is_given);
+        let is_complete = !hides_transfer
+            && !is_reclaiming(view, removed, owner, from)
+            && unpublished(view).count() <= MAX_UNPUBLISHED;
         // Such a promise counts towards neither a quorum of witnesses nor unanimity.
         let counts = from == owner || !is_minority_newcomer(view, from);
         // A node without witnesses may have been removed without learning of it. The only permanent host never has any.

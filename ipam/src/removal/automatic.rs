@@ -97,6 +97,9 @@ impl AutoRemoval {
                 Trigger::Departed { .. } | Trigger::Forgotten { .. } => Some(absent),
                 Trigger::Dead => self.majority_since.map(|since| since.max(absent)),
             };
+            // Only a few witnesses may know of a forgotten removal.
+            let stagger =
+                if matches!(trigger, Trigger::Forgotten { .. }) { stagger.min(RETRY_INTERVAL) } else { stagger };
             let has_waited = since.is_some_and(|since| view.now.duration_since(since) >= delay.saturating_add(stagger));
             if has_waited && view.confirmed && !view.draining && !self.retry_at.contains_key(&peer) {
                 self.retry_at.insert(peer, view.now + RETRY_INTERVAL);
@@ -125,7 +128,7 @@ impl AutoRemoval {
     }
 }
 
-/// The former members on which removals or open transfers depend.
+/// The former members for which a removal or an open transfer would wait.
 fn awaited(view: &View<'_>) -> impl Iterator<Item = PeerId> {
     let records = view.snapshot.wards.values().filter_map(|state| state.deed.as_ref()).chain(view.snapshot.record());
     let recipients = records.flat_map(|record| &record.given).map(|transfer| transfer.part.owner);
@@ -140,9 +143,13 @@ fn awaited(view: &View<'_>) -> impl Iterator<Item = PeerId> {
 fn forgotten_removal(view: &View<'_>, peer: PeerId) -> Option<u32> {
     let distrust = view.ring.remote().distrust();
     let written = view.snapshot.record_of(peer).map(|record| record.ballot).filter(|ballot| ballot.writer != peer);
-    let is_undone = written.map_or(distrust.has_revocations(), |ballot| distrust.is_revoked(ballot.writer));
+    let is_undone = written.map_or(distrust.has_revocations(), |ballot| distrust.may_be_revoked(ballot.writer));
     let round = written.map(|ballot| ballot.round).or(view.peers.voter_table().get(peer).settled)?;
-    let has_returned = view.peers.known_round(view.snapshot, peer) >= round;
+    // A peer that returned is a voter again, while its former witnesses keep the emptied record.
+    let is_readmitted = view.peers.voter_table().get(peer).is_voter()
+        && !distrust.is_revoked(peer)
+        && view.snapshot.record_of(peer).is_some_and(|record| record.owned.is_empty() && record.given.is_empty());
+    let has_returned = is_readmitted || view.peers.known_round(view.snapshot, peer) >= round;
     // A remover's write arrives before its gossip.
     let has_remover = written.is_some_and(|ballot| view.peers.is_reachable(ballot.writer));
     (!view.is_strict() && !has_remover && !has_returned && (!is_undone || distrust.is_revoked(peer))).then_some(round)

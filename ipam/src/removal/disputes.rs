@@ -8,38 +8,36 @@ use meshwork_wire::{Order, PeerId};
 
 use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Block, OwnershipRecord, Transfer};
+use crate::removal::reclaim::recorded_blocks;
+use crate::removal::write::Evidence;
 use crate::ring::map::Ring;
 use crate::ring::prefix::{overlap, remainder};
 use crate::view::View;
 
-/// Whether a block in a distrusted peer's record is claimed by a node that may have given it away since.
-pub(super) fn has_open_dispute(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+/// Whether a distrusted peer's record contradicts the ring. Only the promises of all nodes show which of them is outdated.
+pub(super) fn is_disputed(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
     let remote = view.ring.remote();
-    let listed = prepare.latest().filter(|_| remote.distrust().excludes(peer)).into_iter().flat_map(|it| &it.owned);
-    let mut claims = listed.filter(|block| remote.fits(block.prefix)).flat_map(|it| remote.ring().within(it.prefix));
-    claims.any(|(_, order)| !is_accounted_for(view, prepare, order.peer))
+    let listed = prepare.latest().filter(|_| remote.distrust().excludes(peer)).into_iter().flat_map(recorded_blocks);
+    listed.filter(|block| remote.fits(block.prefix)).any(|Block { prefix, epoch, version }| {
+        remote.ring().within(prefix).iter().any(|(_, claim)| (claim.epoch, claim.version) <= (epoch, version))
+    })
 }
 
-/// Whether a node is known to own nothing that it has withdrawn from gossip.
-fn is_accounted_for(view: &View<'_>, prepare: &PreparePhase, node: PeerId) -> bool {
-    node == view.me || is_emptied(view, node) || prepare.is_in_sync_with(view, &[node].into())
-}
-
-fn is_emptied(view: &View<'_>, node: PeerId) -> bool {
-    !view.peers.is_alive(node) && view.peers.is_settled(view.snapshot, node)
-}
-
-/// The addresses that believed nodes may own.
-fn rival_claims(view: &View<'_>, prepare: &PreparePhase) -> Ring {
+/// The addresses that other nodes than `peer` may own. Withdrawn claims count unless all nodes have promised.
+fn rival_claims(view: &View<'_>, peer: PeerId, prepare: &PreparePhase, evidence: Evidence) -> Ring {
     let remote = view.ring.remote();
-    let counts = |node: PeerId| !remote.distrust().excludes(node) && !is_emptied(view, node);
-    let writers = view.peers.members().keys().copied().filter(|writer| counts(*writer));
-    let published = writers.flat_map(|writer| remote.valid_entries(writer)).filter(|(_, order)| counts(order.peer));
-    let unconfirmed = remote.ring().iter().filter(|(_, order)| !is_accounted_for(view, prepare, order.peer));
+    let is_emptied = |node| !view.peers.is_alive(node) && view.peers.is_settled(view.snapshot, node);
+    let is_accounted_for = |node| evidence == Evidence::Unanimous && (prepare.has_promise(node) || is_emptied(node));
+    let writers =
+        view.peers.members().keys().copied().filter(|it| !remote.distrust().excludes(*it) && !is_emptied(*it));
+    let published = writers.flat_map(|writer| remote.valid_entries(writer));
+    let unconfirmed = remote.ring().iter().filter(|(_, order)| !is_accounted_for(order.peer));
     let own = view.ring.held().iter().filter(|(_, order)| order.peer == view.me);
     let offered = view.snapshot.record().into_iter().flat_map(|record| &record.given).map(Transfer::id);
     let mut claims = remote.uncommitted(prepare.unpublished());
-    for (prefix, order) in published.chain(unconfirmed).chain(own).chain(offered.filter(|(_, to)| counts(to.peer))) {
+    for (prefix, order) in
+        published.chain(unconfirmed).chain(own).chain(offered).filter(|(_, order)| order.peer != peer)
+    {
         claims.merge(prefix, order);
     }
     claims
@@ -50,11 +48,12 @@ pub(super) fn credible_record(
     view: &View<'_>,
     peer: PeerId,
     prepare: &PreparePhase,
+    evidence: Evidence,
     mut record: OwnershipRecord,
 ) -> OwnershipRecord {
     let (remote, distrust) = (view.ring.remote(), view.ring.remote().distrust());
     let Some(ring) = view.ring.id() else { return record };
-    let rivals = rival_claims(view, prepare);
+    let rivals = rival_claims(view, peer, prepare, evidence);
     let unclaimed = |prefix: Ipv4Net| remainder(prefix, rivals.within(prefix).into_iter().map(|(piece, _)| piece));
     let is_local = |prefix: Ipv4Net| overlap(prefix, view.config.range4);
     // The recipient may have accepted such a transfer, and is asked.

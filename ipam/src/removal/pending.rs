@@ -14,7 +14,7 @@ use crate::ownership::prepare::PreparePhase;
 use crate::ownership::record::{Ballot, OwnershipRecord, Transfer};
 use crate::peers::{Peers, list_peers};
 use crate::removal::automatic::Trigger;
-use crate::removal::disputes::has_open_dispute;
+use crate::removal::disputes::is_disputed;
 use crate::removal::evidence::{
     confirms, covers_unwitnessed_writes, has_majority, is_fenced, lacks_only_departed, witnesses_suffice,
 };
@@ -260,7 +260,7 @@ impl PendingRemoval {
         let is_complete = || {
             covers_unwitnessed_writes(view, peer, prepare)
                 && missed_blocks(view, peer, prepare).is_empty()
-                && !has_open_dispute(view, peer, prepare)
+                && !is_disputed(view, peer, prepare)
         };
         let evidence = if has_quorum && is_justified && is_complete() {
             Evidence::Quorum

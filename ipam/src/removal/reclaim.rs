@@ -26,7 +26,7 @@ pub(super) fn first_write(
     let (ballot, has_quorum) = (prepare.ballot(), evidence == Evidence::Quorum);
     let latest = prepare.latest().cloned().unwrap_or_else(|| OwnershipRecord::empty(ballot));
     let distrust = view.ring.remote().distrust();
-    let latest = if distrust.excludes(peer) { credible_record(view, peer, prepare, latest) } else { latest };
+    let latest = if distrust.excludes(peer) { credible_record(view, peer, prepare, evidence, latest) } else { latest };
     // A strict quorum knows every transfer. Otherwise, only the recipient may know.
     let uncommitted =
         view.ring.remote().uncommitted(prepare.unpublished().filter(|_| !(has_quorum && view.is_strict())));
@@ -67,7 +67,7 @@ pub(super) fn missed_blocks(view: &View<'_>, peer: PeerId, prepare: &PreparePhas
 
 /// A record's blocks, including those of open transfers. These get the version before the transfer, so that a recipient
 /// that has accepted one supersedes it.
-fn recorded_blocks(record: &OwnershipRecord) -> impl Iterator<Item = Block> {
+pub(super) fn recorded_blocks(record: &OwnershipRecord) -> impl Iterator<Item = Block> {
     let offered = record.given.iter().map(|Transfer { prefix, part, .. }| {
         let version = Version { counter: part.version.counter.saturating_sub(1), ..part.version };
         Block { prefix: *prefix, epoch: part.epoch, version }

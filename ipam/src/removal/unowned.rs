@@ -5,10 +5,11 @@
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use meshwork_wire::Version;
+use meshwork_wire::{PeerId, Version};
 use tracing::warn;
 
 use crate::effect::Decision;
+use crate::removal::reclaim::recorded_blocks;
 use crate::ring::blocks::{drop_covered, superseding_entry};
 use crate::ring::prefix::{remainder, size};
 use crate::snapshot::{BlockState, order_of};
@@ -75,7 +76,7 @@ impl Unowned {
     }
 }
 
-/// The addresses that no reachable node owns or offers. There are none while a node is missing, since it may own them.
+/// The addresses that no reachable node owns, offers or is reclaiming. There are none while a node is missing, since it may own them.
 fn unowned(view: &View<'_>) -> Vec<Ipv4Net> {
     let is_complete = || view.all_nodes_except(view.me).into_iter().all(|peer| view.peers.is_alive(peer));
     if !view.confirmed || view.draining || !view.ring.exists() || !is_complete() {
@@ -83,6 +84,13 @@ fn unowned(view: &View<'_>) -> Vec<Ipv4Net> {
     }
     let (remote, mut claims) = (view.ring.remote(), Vec::from_iter(view.ring.blocks_of(view.me)));
     claims.extend(view.snapshot.record().into_iter().flat_map(|record| &record.given).map(|open| open.prefix));
+    let is_being_removed = |peer: &&PeerId| {
+        !view.peers.is_settled(view.snapshot, **peer) && view.peers.is_reachable(view.peers.writer_for(**peer))
+    };
+    for peer in view.peers.removed().iter().filter(is_being_removed) {
+        claims.extend(remote.valid_entries(*peer).map(|(prefix, _)| prefix));
+        claims.extend(view.snapshot.record_of(*peer).into_iter().flat_map(recorded_blocks).map(|block| block.prefix));
+    }
     // A block that is being split is withdrawn until its pieces are committed.
     let last_known = remote.ring().iter().filter(|(_, order)| view.peers.is_alive(order.peer));
     let published = view.peers.alive().iter().flat_map(|peer| remote.valid_entries(*peer));

@@ -213,6 +213,12 @@ fn no_order_of_replacements_and_faults_loses_addresses_for_good() {
     println!("{adoptions} of {count} schedules needed an adoption");
 }
 
+/// In this schedule a host misses a transfer to a node, and then removes that node after its revocation.
+#[test]
+fn a_revocation_after_a_missed_transfer_needs_no_adoption() {
+    assert!(!run(93));
+}
+
 /// Three hosts that have been running for a while.
 fn three_hosts() -> World {
     let mut world = Operator::new(seed()).world;

@@ -112,7 +112,11 @@ fn a_removal_before_the_revocation_does_not_adopt_the_highest_epoch() {
 
 #[test]
 fn a_revoked_peer_takes_nothing_through_its_entries_or_its_record() {
-    let mut mesh = mesh(RecoveryMode::Available);
+    [RecoveryMode::Available, RecoveryMode::Strict].into_iter().for_each(forge_record);
+}
+
+fn forge_record(mode: RecoveryMode) {
+    let mut mesh = mesh(mode);
     let (attacker, version) = (mesh.id(ATTACKER), Version::default());
     let record = OwnershipRecord {
         ballot: Ballot { round: 9, writer: attacker },

@@ -20,6 +20,8 @@ fn addresses_that_were_lost_with_all_their_records_are_reported_and_can_be_adopt
         wait_until("a daemon that leases", || lease(host, "pod", None).is_ok());
     };
     [witness, lost].into_iter().for_each(start);
+    // An open transfer would tell the newcomer of its recipient.
+    lost.meshctl(&["status", "--wait"]).unwrap();
     lost.kill().unwrap();
     lab.reboot(1).unwrap();
     [witness, newcomer].into_iter().for_each(start);
@@ -30,7 +32,11 @@ fn addresses_that_were_lost_with_all_their_records_are_reported_and_can_be_adopt
     newcomer.meshctl(&["peer", "remove", "h1", "--force"]).unwrap();
     let reason = || newcomer.get::<Status>("/v1/status").unwrap().ipam.reason;
     eventually(REPORT_DEADLINE, "a warning", || {
-        Ok(if reason().contains("ipam adopt") { Progress::Done(()) } else { Progress::Missing(reason()) })
+        Ok(if reason().contains("ipam adopt") {
+            Progress::Done(())
+        } else {
+            Progress::Missing(newcomer.meshctl(&["ipam"])?)
+        })
     })
     .unwrap();
     let owns_all = || owners(newcomer)["h3"] == SMALL_COUNT as u64 + 2;
