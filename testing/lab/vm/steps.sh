@@ -39,11 +39,29 @@ check_traffic() {
     check "$1: status is healthy" guest 'meshctl status --wait'
 }
 
-# These kernels have no tcx hooks, so `tc` presents the programs to their verifiers, with the daemon's capabilities.
+# Streams from a pod to an echo server until the cache has forwarded packets, and checks what returned.
+is_cached() {
+    guest "cached() { meshctl status -o json | sed -n '/\"flow_cache\"/,/}/s/.*\"packets\": //p'; }
+        before=\$(cached)
+        seq 3000000 >/run/sent
+        ip netns exec box socat -t 30 - 'TCP:$1:7' </run/sent | cmp - /run/sent
+        [ \$(cached) -gt \$((before + 500)) ]"
+}
+
 step_flow_cache() {
+    if [ "$kernel" = 6.12 ]; then
+        socat TCP-LISTEN:7,fork,reuseaddr EXEC:cat &
+        inside remote socat TCP6-LISTEN:7,fork,reuseaddr EXEC:cat &
+        check "flow cache: the tunnel, IPv4" eventually is_cached "$remote4"
+        check "flow cache: the tunnel, IPv6" eventually is_cached "[$remote6]"
+        check "flow cache: masquerading to the LAN" eventually is_cached "$LAN"
+        check_traffic "with the flow cache"
+        return
+    fi
     check "flow cache: status names the kernel" guest 'meshctl status | grep "nftables only.*Linux 6.6"'
     check_traffic "without the flow cache"
     [ "$kernel" = 6.1 ] || return 0
+    # This kernel has no tcx hooks, so `tc` presents the programs to its verifier, with the daemon's capabilities.
     guest 'ip link add verifier type veth && tc qdisc add dev verifier clsact'
     local program
     for program in mw_{from,to}_{ether,tun}; do
