@@ -35,7 +35,7 @@ impl Operator {
         let inits = [Init::Seed, Init::Join, Init::Join];
         let mut world =
             World::begin(seed, "10.32.0.0/12", &inits, Settings::AVAILABLE, None, std::env::var_os("TRACE").is_some());
-        (0..3).for_each(|node| _ = world.expect_lease(node, "node"));
+        (0..3).for_each(|node| world.expect_lease(node, "node"));
         world.run_for(10);
         let log = vec![format!("MESHWORK_SEED={seed}")];
         Self {

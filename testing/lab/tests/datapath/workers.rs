@@ -215,6 +215,16 @@ fn a_backlog_of_acks_is_filtered_but_duplicates_arrive() {
         wait_until("the last ACK", || counter(2) == 1);
         counter(1)
     };
-    assert_eq!(arriving([1, 2, 3, 4, 5, 6, 7, 8]), 3, "one ACK replaces at most three");
-    assert_eq!(arriving([10; 8]), 8, "only the last duplicate is replaced, by the higher ACK");
+    let cases = [
+        ([1, 2, 3, 4, 5, 6, 7, 8], 3, "one ACK replaces at most three"),
+        ([10; 8], 8, "only the last duplicate is replaced, by the higher ACK"),
+    ];
+    for (numbers, fewest, rule) in cases {
+        // More arrive if the backlog leaves in several batches.
+        wait_until(rule, || {
+            let count = arriving(numbers);
+            assert!(count >= fewest, "{count} arrived, but {rule}");
+            count == fewest
+        });
+    }
 }

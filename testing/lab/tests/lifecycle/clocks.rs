@@ -81,6 +81,7 @@ impl Clock {
         let file = std::env::temp_dir().join(format!("meshlab-{name}.clock"));
         let shown = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
         let library = String::from_utf8(shown.expect("`make setup` installs faketime").stdout).unwrap();
+        assert!(library.contains("libfaketime"), "faketime has failed");
         let clock = Self { file, library: library.trim().to_owned() };
         clock.jump(0);
         clock

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -47,8 +47,14 @@ pub(super) fn configure(builder: Builder, lab: &str, plan: &Plan, number: u16) -
     if !plan.steps.iter().any(|step| step.host == number && matches!(step.action, Action::StepClockHours(_))) {
         return Ok(builder);
     }
-    let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
-    let library = library.map_err(Error::io("run faketime, which `make soak` installs"))?.stdout;
+    // faketime fails if a killed daemon with the same process ID has left a semaphore behind.
+    let script = "mount -t tmpfs tmpfs /dev/shm; faketime -m -f +0 printenv LD_PRELOAD";
+    let output = Command::new("unshare").args(["--mount", "sh", "-ec", script]).output();
+    let Output { status, stdout: library, stderr } = output.map_err(Error::io("run unshare"))?;
+    if !status.success() {
+        let cause = String::from_utf8_lossy(&stderr);
+        return Err(Error::Unproven(format!("cannot run faketime, which `make soak` installs: {cause}")));
+    }
     Ok(builder
         .environment(number, "LD_PRELOAD", String::from_utf8_lossy(&library).trim())
         .environment(number, "FAKETIME_TIMESTAMP_FILE", &directory.join(CLOCK).to_string_lossy())
