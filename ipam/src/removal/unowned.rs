@@ -88,7 +88,7 @@ fn unowned(view: &View<'_>) -> Vec<Ipv4Net> {
         !view.peers.is_settled(view.snapshot, **peer) && view.peers.is_reachable(view.peers.writer_for(**peer))
     };
     for peer in view.peers.removed().iter().filter(is_being_removed) {
-        claims.extend(remote.valid_entries(*peer).map(|(prefix, _)| prefix));
+        claims.extend(remote.valid_entries(*peer).filter(|(_, order)| order.peer == *peer).map(|(prefix, _)| prefix));
         claims.extend(view.snapshot.record_of(*peer).into_iter().flat_map(recorded_blocks).map(|block| block.prefix));
     }
     // A block that is being split is withdrawn until its pieces are committed.

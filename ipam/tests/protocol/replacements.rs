@@ -219,6 +219,12 @@ fn a_revocation_after_a_missed_transfer_needs_no_adoption() {
     assert!(!run(93));
 }
 
+/// In this schedule the only trace of a block is an open transfer between two removed nodes.
+#[test]
+fn a_block_whose_donor_and_recipient_are_lost_is_reported_and_adopted() {
+    assert!(run(524));
+}
+
 /// Three hosts that have been running for a while.
 fn three_hosts() -> World {
     let mut world = Operator::new(seed()).world;
