@@ -23,6 +23,16 @@
 
 char LICENSE[] SEC("license") = "Apache-2.0";
 
+/* Without CAP_PERFMON, older verifiers reject an index that varies. gcc only lints this file. */
+#ifdef __clang__
+#define UNROLL _Pragma("clang loop unroll(full)")
+#else
+#define UNROLL
+#endif
+
+/* Keeps the compiler from holding on to the addresses of fields. It would spill them, at the cost of a speculation barrier each. */
+#define FORGET(pointer) asm volatile("" : "+r"(pointer))
+
 #define MILLISECOND 1000000ULL
 /* Bounds how long a flow outlives a change of policy, firewall or routes. */
 #define PERMIT_NS (10 * MILLISECOND)
@@ -198,7 +208,7 @@ static __always_inline void *element(void *map, struct packet *packet, __u32 ind
 static __always_inline bool equal(const void *left, const void *right, __u32 size)
 {
     __u64 difference = 0;
-#pragma GCC unroll 5
+    UNROLL
     for (__u32 word = 0; word < size / sizeof(__u64); word++)
         difference |= ((const __u64 *)left)[word] ^ ((const __u64 *)right)[word];
     return !difference;
@@ -207,7 +217,7 @@ static __always_inline bool equal(const void *left, const void *right, __u32 siz
 /* The reverse of a translated tuple is the key of the opposite direction. */
 static __always_inline void reverse(struct tuple *tuple)
 {
-#pragma GCC unroll 5
+    UNROLL
     for (int word = 0; word < 4; word++) {
         __be32 source = tuple->source[word];
         tuple->source[word] = tuple->destination[word];
@@ -216,18 +226,25 @@ static __always_inline void reverse(struct tuple *tuple)
     tuple->ports = tuple->ports << 16 | tuple->ports >> 16;
 }
 
-/* Reads the headers of an unfragmented TCP or UDP packet without IP options. */
-static __always_inline struct packet *parse(struct __sk_buff *skb, struct format format)
+static __always_inline struct packet *scratch(void)
 {
     __u32 first = 0;
-    struct packet *packet = bpf_map_lookup_elem(&mw_scratch, &first);
-    if (!packet || skb->vlan_present)
-        return NULL;
+    return bpf_map_lookup_elem(&mw_scratch, &first);
+}
+
+/*
+ * Reads the headers of an unfragmented TCP or UDP packet without IP options. It does not return a pointer or NULL, because
+ * older verifiers reject a program that would dereference NULL after a mispredicted branch.
+ */
+static __always_inline bool parse(struct __sk_buff *skb, struct format format, struct packet *packet)
+{
+    if (skb->vlan_present)
+        return false;
     void *start = (char *)&packet->v4 - format.link_header;
     __u32 before = format.link_header + ip_header(format);
     if (bpf_skb_load_bytes(skb, 0, start, before + sizeof(struct transport)) &&
         bpf_skb_load_bytes(skb, 0, start, before + UDP_HEADER))
-        return NULL;
+        return false;
 
     struct tuple *tuple = &packet->tuple;
     *tuple = (struct tuple){0};
@@ -235,7 +252,7 @@ static __always_inline struct packet *parse(struct __sk_buff *skb, struct format
     if (format.is_ipv6) {
         struct ipv6hdr *ip = &packet->v6.ip;
         if (ip->version != 6)
-            return NULL;
+            return false;
         __builtin_memcpy(tuple->source, &ip->saddr, sizeof(ip->saddr));
         __builtin_memcpy(tuple->destination, &ip->daddr, sizeof(ip->daddr));
         tuple->protocol = ip->nexthdr;
@@ -244,7 +261,7 @@ static __always_inline struct packet *parse(struct __sk_buff *skb, struct format
     } else {
         struct iphdr *ip = &packet->v4.ip;
         if (ip->version != 4 || ip->ihl != 5 || ip->frag_off & bpf_htons(FRAGMENT_BITS))
-            return NULL;
+            return false;
         tuple->source[0] = ip->saddr;
         tuple->destination[0] = ip->daddr;
         tuple->protocol = ip->protocol;
@@ -253,7 +270,7 @@ static __always_inline struct packet *parse(struct __sk_buff *skb, struct format
     }
     tuple->is_ipv6 = format.is_ipv6;
     tuple->ports = transport(packet, format)->ports;
-    return tuple->protocol == IPPROTO_TCP || tuple->protocol == IPPROTO_UDP ? packet : NULL;
+    return tuple->protocol == IPPROTO_TCP || tuple->protocol == IPPROTO_UDP;
 }
 
 /* The length that must fit the MTU. */
@@ -324,6 +341,8 @@ static __always_inline long rewrite(struct __sk_buff *skb, struct format format,
     if (failed || !flow->has_nat)
         return failed;
 
+    FORGET(packet);
+    FORGET(flow);
     bool is_tcp = packet->tuple.protocol == IPPROTO_TCP;
     __u32 ports = ETH_HLEN + ip_header(format), checksum = ports + (is_tcp ? TCP_CHECKSUM : UDP_CHECKSUM);
     __u64 flags = is_tcp ? 0 : BPF_F_MARK_MANGLED_0;
@@ -362,9 +381,10 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
 {
     if (!control.connections)
         return TC_ACT_UNSPEC;
-    struct packet *packet = parse(skb, format);
-    if (!packet || skb->pkt_type != PACKET_HOST)
+    struct packet *packet = scratch();
+    if (!packet || !parse(skb, format, packet) || skb->pkt_type != PACKET_HOST)
         return TC_ACT_UNSPEC;
+    FORGET(packet);
     struct flow *flow = bpf_map_lookup_elem(&mw_flows, &packet->tuple);
     if (!flow || flow->is_closed)
         return TC_ACT_UNSPEC;
@@ -381,6 +401,8 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
         return TC_ACT_UNSPEC;
     }
 
+    FORGET(packet);
+    FORGET(flow);
     if (!follow(format, packet, &packet->tuple, flow))
         goto routed;
     if (skb->len - format.link_header !=
@@ -392,8 +414,12 @@ static __always_inline int ingress(struct __sk_buff *skb, struct format format)
         goto routed;
     }
 
+    FORGET(packet);
+    FORGET(flow);
     if (rewrite(skb, format, packet, flow))
         return TC_ACT_SHOT;
+    FORGET(packet);
+    FORGET(flow);
     count(packet, flow, skb->len - ETH_HLEN);
     /* Entering the pod directly can overtake a routed packet. TCP copes with the rare case that the gap does not prevent. */
     if (flow->output_flags & LINK_DIRECT && packet->tuple.protocol == IPPROTO_TCP &&
@@ -456,7 +482,7 @@ static __always_inline void sample(struct packet *packet)
     if (flow && !flow->is_closed)
         return;
     __u64 mixed = 0;
-#pragma GCC unroll 5
+    UNROLL
     for (__u32 word = 0; word < sizeof(*key) / sizeof(__u64); word++)
         mixed = (mixed ^ mixed >> 32 ^ ((const __u64 *)key)[word]) * 0x9e3779b97f4a7c15;
     __u32 hash = mixed >> 32;
@@ -476,9 +502,10 @@ static __always_inline int egress(struct __sk_buff *skb, struct format format)
     /* The host's own packets have no input interface. */
     if (!skb->ingress_ifindex || (!skb->tc_index && bpf_get_prandom_u32() % SAMPLE_ONE_IN))
         return TC_ACT_UNSPEC;
-    struct packet *packet = parse(skb, format);
-    if (!packet)
+    struct packet *packet = scratch();
+    if (!packet || !parse(skb, format, packet))
         return TC_ACT_UNSPEC;
+    FORGET(packet);
     if (skb->tc_index)
         redeem_ticket(skb, format, packet);
     else if (packet->tuple.protocol != IPPROTO_TCP || !(transport(packet, format)->flags & TCP_FIN_SYN_RST))
