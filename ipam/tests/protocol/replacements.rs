@@ -207,7 +207,7 @@ fn run(seed: u64) -> bool {
 }
 
 #[test]
-fn no_order_of_replacements_and_faults_loses_addresses_for_good() {
+fn no_order_of_replacements_and_faults_loses_addresses_permanently() {
     let (first, count) = (seed(), schedules().div_ceil(10));
     let adoptions = (0..count).filter(|number| run(first.wrapping_add(*number))).count();
     println!("{adoptions} of {count} schedules needed an adoption");

@@ -123,7 +123,7 @@ impl Conntrack {
         Ok(found)
     }
 
-    /// Ends window tracking for good, and forgets the acknowledgement against which resets are checked.
+    /// Disables window tracking permanently, and clears the acknowledgement against which resets are checked.
     pub fn relax(&mut self, entry: &EstablishedConnection) -> Result<()> {
         self.update(entry, CHECKS_RESETS, &[])
     }
