@@ -55,6 +55,7 @@ pub(super) fn adopt_record(
             cut_out(&mut blocks, prefix);
             new.insert(prefix, held.clone());
         }
+        keep_later_versions(view, &mut blocks);
     }
     let uncommitted = new.keys().copied().collect();
     blocks.extend(new);
@@ -102,6 +103,22 @@ fn unseen_transfers<'a>(view: &View<'a>, removers: &OwnershipRecord) -> impl Ite
             && sources.all(|block| (block.epoch, block.version) < (held.part.epoch, held.part.version));
         is_open && is_later && !view.snapshot.is_uncommitted(*prefix) && outlasts_removal(view, *prefix, held)
     })
+}
+
+/// Keeps the versions that this node reached without its witnesses. Peers may have merged them, and would then ignore every
+/// transfer that continued from the remover's older ones.
+fn keep_later_versions(view: &View<'_>, blocks: &mut BTreeMap<Ipv4Net, HeldBlock>) {
+    for (prefix, held) in view.snapshot.owned_blocks() {
+        let older = blocks.iter().filter(|(other, adopted)| {
+            overlap(**other, prefix) && adopted.holding == BlockState::Owned && adopted.order() < held.order()
+        });
+        for piece in Vec::from_iter(older.map(|(other, _)| if prefix.contains(other) { *other } else { prefix })) {
+            cut_out(blocks, piece);
+            let gift = held.part.gift.clone().filter(|_| piece == prefix);
+            blocks
+                .insert(piece, HeldBlock { part: RingBlock { gift, ..held.part.clone() }, holding: BlockState::Owned });
+        }
+    }
 }
 
 /// Removes the addresses of `prefix` from the owned blocks.

@@ -18,7 +18,13 @@ pub(super) fn witnesses_suffice(view: &View<'_>, peer: PeerId, prepare: &Prepare
         true => prepare.has_stale_quorum(view.peers.removed()),
         false => prepare.has_quorum(view.peers.removed()),
     };
-    has_quorum && (prepare.has_witnesses() || owns_nothing)
+    has_quorum && (prepare.has_witnesses() || owns_nothing) && !has_dismissed_witnesses(view, peer, prepare)
+}
+
+/// Whether a strict peer's last write named no witness, as after it removed them all. It would recover without asking anyone.
+fn has_dismissed_witnesses(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
+    view.is_strict()
+        && prepare.latest().is_some_and(|record| record.ballot.writer == peer && record.witnesses.is_empty())
 }
 
 /// Whether the promises show which transfers the peer accepted. If none of its witnesses is known, a strict node must be sure
@@ -37,7 +43,8 @@ pub(super) fn decides_transfers(view: &View<'_>, peer: PeerId, prepare: &Prepare
 pub(super) fn is_fenced(view: &View<'_>, peer: PeerId, prepare: &PreparePhase) -> bool {
     // The record may be the only remaining trace of the peer's blocks.
     let owns_blocks = prepare.latest().is_some_and(|record| !record.owned.is_empty()) || view.ring.is_owner(peer);
-    prepare.has_reliable_witness() || view.peers.is_removed(peer) || view.peers.is_ephemeral(peer) || !owns_blocks
+    let is_witnessed = prepare.has_reliable_witness() && !has_dismissed_witnesses(view, peer, prepare);
+    is_witnessed || view.peers.is_removed(peer) || view.peers.is_ephemeral(peer) || !owns_blocks
 }
 
 /// Whether the promises reveal the transfers that the peer made without its witnesses, as far as that is possible: every

@@ -127,6 +127,22 @@ fn an_interrupted_removal_does_not_undo_a_published_transfer() {
     replay(Schedule { settings: Settings::AUTOMATIC, ..Schedule::generate(FaultModel::Safe, 24_178_714, 500) });
 }
 
+/// In this schedule refused transfers return to a node at a higher epoch, while the other side starts to remove it.
+#[test]
+fn an_interrupted_removal_does_not_lower_a_published_epoch() {
+    let schedule = Schedule::generate(FaultModel::Safe, 7_025_448_856_217_238, 500);
+    replay(Schedule { settings: Settings::AUTOMATIC, ..schedule });
+}
+
+/// In this schedule a removed node returns and removes its remover, which has no witness left.
+#[test]
+fn a_strict_node_without_witnesses_is_not_removed_unnoticed() {
+    for older in [None, Some(1)] {
+        let schedule = Schedule::generate(FaultModel::Safe, 7_025_448_894_682_498, 500);
+        replay(Schedule { range: "10.9.0.0/17", settings: Settings { older, ..Settings::STRICT }, ..schedule });
+    }
+}
+
 #[test]
 fn one_rollback_causes_no_duplicate() {
     let stats = run_all(Settings::STRICT, FaultModel::OneRollback, rollback_schedules(), 250);
