@@ -156,8 +156,9 @@ impl Overlay {
         let mut routing = Routing::default();
         for range in self.ranges() {
             routing.add(fallback_route(range));
-            // If this node owns the whole range, none of it is remote.
-            if let Some(own) = self.own(range).filter(|_| !self.local.contains(&range)) {
+            // A block that is the whole range has a route of its own, and the two would keep replacing each other.
+            let is_block = self.peers.values().chain([&self.local]).any(|blocks| blocks.contains(&range));
+            if let Some(own) = self.own(range).filter(|_| !is_block) {
                 routing.add(Route { output: Some(tun), source: Some(own), ..unicast(range) });
             }
         }
@@ -362,6 +363,15 @@ pub(super) mod tests {
             kinds.contains(&(RouteKind::Unicast, Some(5), true))
                 && kinds.contains(&(RouteKind::Unreachable, None, false))
         );
+    }
+
+    #[test]
+    fn a_range_that_one_peer_owns_has_only_that_peers_route_and_the_fallback() {
+        let abroad = BTreeSet::from([net("10.64.0.0/12")]);
+        let overlay = Overlay { peers: BTreeMap::from([(PEER, abroad.clone())]), abroad, ..overlay() };
+        let mut routes = to(&overlay.routing(5, &BTreeMap::new(), VxlanDevices::default()), "10.64.0.0/12");
+        routes.retain(|route| route.metric != WORST_METRIC);
+        assert!(matches!(routes[..], [Route { nexthop: Some(_), .. }]), "{routes:?}");
     }
 
     #[test]
