@@ -25,8 +25,9 @@ const BOOT: &str = r#"set -e
 ROOT=$1/machine
 mkdir -p "$ROOT" && mkdir -p -m 700 "$1/state"
 mount -t tmpfs -o mode=0755 none "$ROOT"
-cp -a /etc "$ROOT/etc"
-rm -rf "$ROOT"/etc/{meshwork,netns,resolv.conf,nsswitch.conf}
+# Concurrent labs add and remove entries of /etc/netns.
+tar -C / -c --exclude etc/netns etc | tar -C "$ROOT" -x
+rm -rf "$ROOT"/etc/{meshwork,resolv.conf,nsswitch.conf}
 echo "hosts: files dns" >"$ROOT/etc/nsswitch.conf"
 echo "nameserver 192.0.2.53" >"$ROOT/etc/resolv.conf"
 mkdir -p "$ROOT"/{lib/meshwork,run/{bin,home,installed,meshwork,netns,systemd/system}}

@@ -40,8 +40,6 @@ use crate::net::topology::{HostNumber, LabName};
 use crate::net::{cloud, nat};
 use crate::wait::{Progress, eventually};
 
-/// Timeout for API requests that do not block.
-const API_TIMEOUT: Duration = Duration::from_secs(5);
 /// A graceful shutdown notifies peers and closes the database.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Lines of a log that are shown when something fails.
@@ -302,7 +300,7 @@ impl Host {
     /// A client of the daemon's control API.
     #[must_use]
     pub fn api(&self) -> Client {
-        Client::new(self.socket()).with_timeout(API_TIMEOUT)
+        Client::new(self.socket())
     }
 
     /// Sends a GET request to the daemon's API.

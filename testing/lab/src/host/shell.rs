@@ -12,7 +12,8 @@ const HOST: &str = r#"set -e
 mount --make-rprivate /
 mount -t tmpfs none /mnt
 mkdir /mnt/lab && mount --bind /run/meshlab /mnt/lab
-cp -a /etc /mnt/etc
+# Concurrent labs add and remove entries of /etc/netns.
+tar -C / -c --exclude etc/netns etc | tar -C /mnt -x
 mount --bind /mnt/etc /etc
 mount -t tmpfs none /run && mount -t tmpfs none /var/lib
 mkdir -p /run/systemd/system /run/bin /run/meshlab && mount --bind /mnt/lab /run/meshlab

@@ -177,7 +177,9 @@ fn a_namespace_can_neither_displace_nor_join_the_export_of_another() {
     cluster.api.create_all(&export("shop", "web", 1, shop));
 
     wait_until("the export of shop, with only its own endpoint", || {
-        let services = cluster.host.get::<Services>("/v1/services").unwrap().services;
+        // A debug build needs seconds for these 27,000 ports.
+        let api = cluster.host.api().with_timeout(std::time::Duration::from_secs(60));
+        let services = api.get::<Services>("/v1/services").unwrap().services;
         let is_served = |service: &SharedService| {
             let endpoints = service.endpoints.iter().map(|endpoint| endpoint.addresses.clone());
             service.namespace == "shop" && endpoints.eq([vec![shop]])
