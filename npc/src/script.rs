@@ -12,6 +12,7 @@ use std::fmt::{Display, Write as _};
 use std::net::IpAddr;
 
 use meshwork_api::health::{PROBE_COUNTER, PROBE_LINK};
+use meshwork_api::policy::OUTDATED_SETS;
 use meshwork_sys::netlink::Interlock;
 
 use crate::compile::name;
@@ -38,6 +39,9 @@ pub const LOGGED_BYTES: u32 = 64;
 
 /// The packet mark bit that identifies, in postrouting, a packet that came through the input hook. Talos KubeSpan uses 0x60.
 const INPUT_MARK: u32 = 0x4;
+
+/// Addresses of one family that can change while the controller is down: all of the default IPv4 range.
+const MAX_OUTDATED: u32 = 1 << 20;
 
 const TO: &str = "inet meshwork-npc";
 
@@ -95,6 +99,10 @@ pub fn whole(wanted: &Ruleset) -> String {
         add(&mut script, format_args!("rule {TO} {rule}"));
     }
     add(&mut script, format_args!("counter {TO} {PROBE_COUNTER}"));
+    for (set, address) in OUTDATED_SETS.into_iter().zip(["ipv4_addr", "ipv6_addr"]) {
+        // Without the flag, the kernel would allocate a table of the full size.
+        add(&mut script, format_args!("set {TO} {set} {{ type {address}; flags timeout; size {MAX_OUTDATED}; }}"));
+    }
     base_chains(&mut script);
     script + &difference(&Ruleset::default(), wanted)
 }
@@ -160,8 +168,8 @@ pub fn difference(installed: &Ruleset, wanted: &Ruleset) -> String {
         add(&mut script, format_args!("chain {TO} {name}"));
     }
     for (name, chain) in new() {
-        for step in &chain.steps {
-            add(&mut script, format_args!("rule {TO} {name} {}", rule(wanted, chain, step)));
+        for rule in chain.steps.iter().flat_map(|step| rules(wanted, chain, step)) {
+            add(&mut script, format_args!("rule {TO} {name} {rule}"));
         }
     }
     change_links(&mut script, &installed.links, &wanted.links);
@@ -309,7 +317,7 @@ fn change_links(script: &mut String, before: &BTreeMap<String, LinkRules>, now: 
     }
 }
 
-fn rule(ruleset: &Ruleset, chain: &Chain, step: &Step) -> String {
+fn rules(ruleset: &Ruleset, chain: &Chain, step: &Step) -> Vec<String> {
     let (end, denied) = match (chain.direction, chain.staged) {
         (Direction::Ingress, false) => ("saddr", "deny_ingress"),
         (Direction::Egress, false) => ("daddr", "deny_egress"),
@@ -338,7 +346,21 @@ fn rule(ruleset: &Ruleset, chain: &Chain, step: &Step) -> String {
         Verdict::Deny => format!("goto {denied}"),
         Verdict::Continue(chain) => format!("goto {chain}"),
     };
-    format!("{peer}{}{counter}{verdict}", ports(&step.ports))
+    let ports = ports(&step.ports);
+    let action = format!("{ports}{counter}{verdict}");
+    let Some(set) = selected_set(ruleset, step) else { return vec![peer + &action] };
+    // The labels behind an outdated address are unknown, so it matches no allow rule and is denied by any other.
+    let (ip, outdated) = (if set.v6 { "ip6" } else { "ip" }, OUTDATED_SETS[usize::from(set.v6)]);
+    if step.verdict == Verdict::Accept {
+        return vec![format!("{peer}{ip} {end} != @{outdated} {action}")];
+    }
+    vec![format!("{ip} {end} @{outdated} {ports}goto {denied}"), peer + &action]
+}
+
+/// The step's set, if its members follow from selectors.
+fn selected_set<'a>(ruleset: &'a Ruleset, step: &Step) -> Option<&'a Set> {
+    let (PeerMatch::In(name) | PeerMatch::Service(name)) = &step.peer else { return None };
+    ruleset.sets.get(name).filter(|set| !matches!(set.members, Members::Networks(_)))
 }
 
 fn ports(ports: &PortMatch) -> String {

@@ -14,6 +14,10 @@ use crate::model::{PeerName, PodIdentity};
 #[cfg(test)]
 use crate::openapi::schema;
 
+/// The IPv4 and the IPv6 set in the table of `mesh-npc` in which `meshd` lists the addresses whose pods have changed while
+/// the controller was down.
+pub const OUTDATED_SETS: [&str; 2] = ["outdated4", "outdated6"];
+
 /// Path of the policy controller's socket, next to the daemon's.
 #[must_use]
 pub fn controller_socket(daemon: &Path) -> PathBuf {

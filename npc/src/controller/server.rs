@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, State as Extract};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -203,7 +203,14 @@ async fn watch_drops(Extract(services): Extract<Services>) -> Response {
 }
 
 /// For `meshctl status`. The kubelet's probe ignores input errors, because one bad manifest would stall every rollout.
-async fn healthy(Extract(services): Extract<Services>) -> (StatusCode, String) {
+async fn healthy(Extract(services): Extract<Services>, uri: Uri) -> (StatusCode, String) {
+    // This asks only whether the rules follow the pods, which they do despite invalid input and on cached objects.
+    if uri.query() == Some("scope=rules") {
+        let state = services.shared.lock();
+        if state.has_installed && state.install_error.is_none() {
+            return (StatusCode::OK, "ready\n".to_owned());
+        }
+    }
     let error = report::first_error(&services.shared.lock());
     match error {
         Some(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error:.2000}\n")),

@@ -202,6 +202,8 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     }
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
+    let watch_pods = crate::policy::outdated::watch(policy.clone(), policy_controller.clone(), node.clone());
+    supervisor::spawn("check of outdated policy rules", watch_pods);
     let watch_disk = health::disk::watch(config.state_dir.clone(), allocator.store().clone(), node.clone());
     supervisor::spawn("disk check", watch_disk);
     let watch_docker = health::docker::watch(config.socket.clone(), config.state_dir.clone(), node.clone());

@@ -17,6 +17,7 @@ mod health;
 mod manifests;
 mod many_pods;
 mod nodes;
+mod outdated;
 mod restricted_socket;
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};

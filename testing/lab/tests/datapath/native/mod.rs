@@ -14,7 +14,7 @@ use meshwork_api::model::{Path, Paths};
 use meshwork_lab::native::{self, FLAGS};
 use meshwork_lab::{Builder, Host, Lab, Namespace, Ping, Pod, Progress, eventually};
 
-use crate::support::{finish_capture, wait_until};
+use crate::support::{finish_capture, new_namespace, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MARKER: &[u8] = b"said-by-a-pod";
@@ -143,12 +143,6 @@ fn share_link(lab: &Lab) {
         );
         sh(fabric, &format!("ip link set lan{number} up master switch"));
     }
-}
-
-/// An empty namespace that the lab deletes with the host's pods.
-fn new_namespace(host: &Host, name: &str) -> Namespace {
-    meshwork_sys::netns::create(host.sandbox(name).netns.file_name().unwrap().to_str().unwrap()).unwrap();
-    host.pod_namespace(name).unwrap()
 }
 
 /// Attaches a new namespace with `meshctl`, and returns it with its addresses.

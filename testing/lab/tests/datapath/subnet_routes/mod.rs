@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use meshwork_api::model::{AdvertiserState, RouteState, Status, SubnetRoutes};
 use meshwork_lab::{Builder, Host, Lab, Namespace};
-use meshwork_sys::netns;
 
-use crate::support::wait_until;
+use crate::support::{new_namespace, wait_until};
 
 /// The advertised prefixes, and wider ranges around them.
 const LAN: &str = "172.30.1.0/24,fd99:1::/64";
@@ -34,12 +33,6 @@ fn on_lan(number: u16) -> [IpAddr; 2] {
 #[track_caller]
 fn sh(namespace: &Namespace, script: &str) -> String {
     namespace.exec(["sh", "-ec", script]).unwrap()
-}
-
-/// An empty namespace that the lab deletes with the host's pods.
-fn new_namespace(host: &Host, name: &str) -> Namespace {
-    netns::create(host.sandbox(name).netns.file_name().unwrap().to_str().unwrap()).unwrap();
-    host.pod_namespace(name).unwrap()
 }
 
 /// Connects `members` to the LAN, starts the daemons and returns the LAN's server.

@@ -1,0 +1,109 @@
+//! Keeps the rules of a stopped policy controller from applying to the wrong pods.
+//!
+//! Rules name pods by address. While the controller cannot update them, this task adds each address whose pod changes to
+//! [`OUTDATED_SETS`], for which selectors fail closed. The controller empties those sets by replacing its table, which it does
+//! when it starts and after any foreign change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::http::{Method, StatusCode};
+use meshwork_api::policy::{NodePods, OUTDATED_SETS};
+use meshwork_sys::nft;
+use meshwork_wire::PeerId;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::PolicyGate;
+use super::client::ControllerClient;
+use crate::datapath::kernel::POLICY_TABLE;
+use crate::node::NodeHandle;
+use crate::observe::events::history::Since;
+
+/// Coalesces changes, and gives a running controller the time to apply them.
+const DELAY: Duration = Duration::from_millis(100);
+
+/// A busy controller must not count as hung, because it would then have to replace its table.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs until the node stops.
+pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle) {
+    policy.registered().await;
+    while node.has_synced_pods().await.is_ok_and(|has_synced| !has_synced) {
+        sleep(DELAY).await;
+    }
+    let Ok((nodes, mut watcher)) = node.watch_node_pods().await else { return };
+    let (mut holders, controller) = (Holders::new(&nodes), ControllerClient::new(&socket, RESPONSE_TIMEOUT));
+    drop(nodes);
+    while let Some(changed) = watcher.next().await {
+        let nodes = match changed {
+            Since::Entries(peers) => node.node_pods(BTreeSet::from_iter(peers)).await,
+            Since::Missed(_) => node.all_node_pods().await,
+        };
+        let Ok(addresses) = nodes.map(|nodes| holders.update(&nodes)) else { return };
+        sleep(DELAY).await;
+        if addresses.is_empty() || !policy.is_registered() || is_updating_rules(controller.clone()).await {
+            continue;
+        }
+        // The sets are missing after a flush, which closes the pods anyway, and in the tables of earlier releases.
+        if let Ok(Err(error)) = spawn_blocking(move || nft::apply(&script(&addresses))).await
+            && !error.is_not_found()
+        {
+            tracing::warn!(%error, "cannot withdraw changed pods from the policy rules; start mesh-npc");
+        }
+    }
+}
+
+async fn is_updating_rules(controller: ControllerClient) -> bool {
+    let response = controller.exchange(Method::GET, "/readyz?scope=rules", Vec::new()).await;
+    response.is_ok_and(|(status, _)| status != StatusCode::SERVICE_UNAVAILABLE)
+}
+
+fn script(addresses: &BTreeSet<IpAddr>) -> String {
+    let element = |address: &IpAddr| {
+        format!("add element inet {POLICY_TABLE} {} {{ {address} }}\n", OUTDATED_SETS[usize::from(address.is_ipv6())])
+    };
+    addresses.iter().map(element).collect()
+}
+
+/// The addresses on each node, with a hash of the pod that holds them.
+#[derive(Default)]
+struct Holders {
+    local: Option<PeerId>,
+    nodes: BTreeMap<PeerId, BTreeSet<(IpAddr, u64)>>,
+    hasher: RandomState,
+}
+
+impl Holders {
+    /// The first node is this one.
+    fn new(nodes: &[NodePods]) -> Self {
+        let mut holders = Self { local: nodes.first().map(|local| local.node.id), ..Self::default() };
+        holders.update(nodes);
+        holders
+    }
+
+    /// Returns the addresses whose holder changed.
+    fn update(&mut self, nodes: &[NodePods]) -> BTreeSet<IpAddr> {
+        let mut changed = BTreeSet::new();
+        for node in nodes {
+            let mut now: BTreeSet<_> = node.overlay.iter().map(|address| (*address, 0)).collect();
+            for pod in &node.pods {
+                let holder = self.hasher.hash_one((&pod.sandbox, &pod.pod.namespace, &pod.pod.name, &pod.pod.labels));
+                now.extend(pod.addresses.iter().map(|address| (*address, holder)));
+            }
+            let before = self.nodes.remove(&node.node.id).unwrap_or_default();
+            changed.extend(before.difference(&now).map(|(address, _)| address));
+            // `--policy-wait` governs new local pods.
+            if self.local != Some(node.node.id) {
+                changed.extend(now.difference(&before).map(|(address, _)| address));
+            }
+            if !now.is_empty() {
+                self.nodes.insert(node.node.id, now);
+            }
+        }
+        changed
+    }
+}
