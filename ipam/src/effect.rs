@@ -135,7 +135,7 @@ pub enum RemovalError {
     },
     /// None of the peer's witnesses is reachable.
     #[error(
-        "cannot remove {0}: none of its IPAM witnesses is reachable, so it could restart unaware of the removal and \
+        "cannot remove {0}: it has no reachable IPAM witness, so it could restart unaware of the removal and \
          lease duplicate addresses; use --force if it will never return"
     )]
     Unfenced(PeerId),

@@ -125,6 +125,8 @@ struct State {
     changed_in: Option<Duration>,
     /// An update has been received but not installed yet.
     outdated: bool,
+    /// The number of passes that have brought the rules up to date.
+    passes: u64,
     recent_drops: flows::RecentDrops,
 }
 
@@ -356,7 +358,7 @@ impl Controller {
                 "policy rules installed"
             );
         }
-        (state.has_installed, state.outdated) = (true, false);
+        (state.has_installed, state.outdated, state.passes) = (true, false, state.passes + 1);
         if changed {
             let installed = begun.elapsed();
             tracing::debug!(?received, ?compiled, ?installed, "policy rules changed");

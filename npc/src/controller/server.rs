@@ -204,17 +204,32 @@ async fn watch_drops(Extract(services): Extract<Services>) -> Response {
 
 /// For `meshctl status`. The kubelet's probe ignores input errors, because one bad manifest would stall every rollout.
 async fn healthy(Extract(services): Extract<Services>, uri: Uri) -> (StatusCode, String) {
-    // This asks only whether the rules follow the pods, which they do despite invalid input and on cached objects.
     if uri.query() == Some("scope=rules") {
-        let state = services.shared.lock();
-        if state.has_installed && state.install_error.is_none() {
-            return (StatusCode::OK, "ready\n".to_owned());
-        }
+        return (rules_are_current(&services).await, String::new());
     }
     let error = report::first_error(&services.shared.lock());
     match error {
         Some(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error:.2000}\n")),
         None => ready(Extract(services)).await,
+    }
+}
+
+/// Waits until the updates received so far are installed, which happens despite invalid input and on cached objects.
+async fn rules_are_current(services: &Services) -> StatusCode {
+    // The pass that is running may have begun before the last update.
+    let sufficient = services.shared.lock().passes + 2;
+    let verdict = || {
+        let state = services.shared.lock();
+        match state.has_installed && state.install_error.is_none() {
+            true => (!state.outdated || state.passes >= sufficient).then_some(StatusCode::OK),
+            false => Some(StatusCode::SERVICE_UNAVAILABLE),
+        }
+    };
+    loop {
+        match verdict() {
+            Some(status) => return status,
+            None => tokio::time::sleep(std::time::Duration::from_millis(20)).await,
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
+use futures_util::FutureExt;
 use meshwork_api::policy::{NodePods, OUTDATED_SETS};
 use meshwork_sys::nft;
 use meshwork_wire::PeerId;
@@ -27,7 +28,9 @@ use crate::observe::events::history::Since;
 const DELAY: Duration = Duration::from_millis(100);
 
 /// A busy controller must not count as hung, because it would then have to replace its table.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
 pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle) {
@@ -38,22 +41,42 @@ pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle)
     let Ok((nodes, mut watcher)) = node.watch_node_pods().await else { return };
     let (mut holders, controller) = (Holders::new(&nodes), ControllerClient::new(&socket, RESPONSE_TIMEOUT));
     drop(nodes);
-    while let Some(changed) = watcher.next().await {
-        let nodes = match changed {
-            Since::Entries(peers) => node.node_pods(BTreeSet::from_iter(peers)).await,
-            Since::Missed(_) => node.all_node_pods().await,
-        };
-        let Ok(addresses) = nodes.map(|nodes| holders.update(&nodes)) else { return };
+    let mut pending = BTreeSet::new();
+    loop {
+        let mut next = if pending.is_empty() { Some(watcher.next().await) } else { watcher.next().now_or_never() };
+        // All batches are taken at once, so that a hung controller delays them only once.
+        let mut changed = Some(BTreeSet::new());
+        while let Some(batch) = next {
+            match batch {
+                Some(Since::Entries(peers)) => changed.iter_mut().for_each(|changed| changed.extend(&peers)),
+                Some(Since::Missed(_)) => changed = None,
+                None => return,
+            }
+            next = watcher.next().now_or_never();
+        }
+        let nodes = if let Some(peers) = changed { node.node_pods(peers).await } else { node.all_node_pods().await };
+        let Ok(mut addresses) = nodes.map(|nodes| holders.update(&nodes)) else { return };
+        pending.append(&mut addresses);
         sleep(DELAY).await;
-        if addresses.is_empty() || !policy.is_registered() || is_updating_rules(controller.clone()).await {
-            continue;
+        let is_needless = pending.is_empty() || !policy.is_registered() || is_updating_rules(controller.clone()).await;
+        if is_needless || mark(&pending).await {
+            pending.clear();
+        } else {
+            sleep(RETRY_INTERVAL).await;
         }
+    }
+}
+
+/// Returns false if it must be retried.
+async fn mark(addresses: &BTreeSet<IpAddr>) -> bool {
+    let script = script(addresses);
+    match spawn_blocking(move || nft::apply(&script)).await {
         // The sets are missing after a flush, which closes the pods anyway, and in the tables of earlier releases.
-        if let Ok(Err(error)) = spawn_blocking(move || nft::apply(&script(&addresses))).await
-            && !error.is_not_found()
-        {
+        Ok(Err(error)) if !error.is_not_found() => {
             tracing::warn!(%error, "cannot withdraw changed pods from the policy rules; start mesh-npc");
+            false
         }
+        result => result.is_ok(),
     }
 }
 

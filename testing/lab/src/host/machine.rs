@@ -26,7 +26,8 @@ ROOT=$1/machine
 mkdir -p "$ROOT" && mkdir -p -m 700 "$1/state"
 mount -t tmpfs -o mode=0755 none "$ROOT"
 # Concurrent labs add and remove entries of /etc/netns.
-tar -C / -c --exclude etc/netns etc | tar -C "$ROOT" -x
+mkdir "$ROOT/etc"
+find /etc -mindepth 1 -maxdepth 1 ! -name netns -exec cp -a -t "$ROOT/etc" {} +
 rm -rf "$ROOT"/etc/{meshwork,resolv.conf,nsswitch.conf}
 echo "hosts: files dns" >"$ROOT/etc/nsswitch.conf"
 echo "nameserver 192.0.2.53" >"$ROOT/etc/resolv.conf"

@@ -13,7 +13,8 @@ mount --make-rprivate /
 mount -t tmpfs none /mnt
 mkdir /mnt/lab && mount --bind /run/meshlab /mnt/lab
 # Concurrent labs add and remove entries of /etc/netns.
-tar -C / -c --exclude etc/netns etc | tar -C /mnt -x
+mkdir /mnt/etc
+find /etc -mindepth 1 -maxdepth 1 ! -name netns -exec cp -a -t /mnt/etc {} +
 mount --bind /mnt/etc /etc
 mount -t tmpfs none /run && mount -t tmpfs none /var/lib
 mkdir -p /run/systemd/system /run/bin /run/meshlab && mount --bind /mnt/lab /run/meshlab

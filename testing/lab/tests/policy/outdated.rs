@@ -31,7 +31,16 @@ spec:
 
 #[test]
 fn a_new_pod_inherits_no_access_and_evades_no_denial() {
-    let lab = Lab::build("policystale").unwrap().hosts(2).up().unwrap();
+    replace_pods("policystale", false);
+}
+
+#[test]
+fn a_hung_controller_counts_as_stopped_until_it_continues() {
+    replace_pods("policyhung", true);
+}
+
+fn replace_pods(name: &str, hangs: bool) {
+    let lab = Lab::build(name).unwrap().hosts(2).up().unwrap();
     let [here, there] = [1, 2].map(|number| lab.host(number));
     let manifests = Manifests::new(&here.directory());
     manifests.put("db", DB_FROM_WEB);
@@ -44,7 +53,8 @@ fn a_new_pod_inherits_no_access_and_evades_no_denial() {
     wait_for_connections(web.namespace(), &db);
     assert!(!reaches(open.namespace(), &db));
 
-    drop(controller);
+    let signal = |name: &str, pid: u32| here.exec(["sh", "-c", &format!("kill -{name} {pid}")]).unwrap();
+    let hung = hangs.then_some(controller).inspect(|hung| drop(signal("STOP", hung.id())));
     let reused = web.ipv4().unwrap().to_string();
     web.detach().unwrap();
     let heir = new_namespace(there, "heir");
@@ -60,7 +70,8 @@ fn a_new_pod_inherits_no_access_and_evades_no_denial() {
         assert!(!reaches(client, server), "{} reaches {}", client.name(), server.name());
     }
 
-    let _controller = here.start_policy_controller(&manifests.flags()).unwrap();
+    let continued = hung.inspect(|hung| drop(signal("CONT", hung.id())));
+    let _controller = continued.unwrap_or_else(|| here.start_policy_controller(&manifests.flags()).unwrap());
     wait_for_connections(&heir, &vault);
-    assert!(!reaches(&heir, &db) && !reaches(intruder.namespace(), &vault));
+    wait_until("the controller's own rules", || !reaches(&heir, &db) && !reaches(intruder.namespace(), &vault));
 }
