@@ -174,7 +174,7 @@ fn trust(global: &Global, client: &Client) -> anyhow::Result<bool> {
 fn adopt(global: &Global, client: &Client) -> anyhow::Result<bool> {
     let response: Done = client.post("/v1/ipam/adopt", &Done {})?;
     done(print(global.output, &response, |_, _| {
-        "this node has adopted unowned addresses; see `meshctl ipam`\n".to_owned()
+        "this node has adopted unowned addresses; the log of meshd lists the blocks\n".to_owned()
     }))
 }
 

@@ -54,7 +54,7 @@ impl Unowned {
         let count: u64 = self.is_confirmed.then(|| self.found.iter().copied().map(size).sum())?;
         Some(format!(
             "warning: {count} addresses have no known owner; remove the dead peers that other nodes list, and if every \
-             node then reports this, run `meshctl ipam adopt` on one"
+             node then reports this and no machine is merely cut off, run `meshctl ipam adopt` on one"
         ))
     }
 

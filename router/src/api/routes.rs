@@ -198,7 +198,8 @@ async fn trust(State(services): State<Services>) -> Reply<Done> {
 
 async fn adopt(State(services): State<Services>) -> Reply<Done> {
     let cause = "cannot adopt addresses: this node reports none without an owner, or has no room for more blocks";
-    let remedy = "remove all dead peers, and wait until `meshctl ipam` reports unowned addresses";
+    let remedy = "nothing is needed if `meshctl ipam` accounts for the whole range; otherwise remove the dead peers in \
+                  `meshctl peer list`, and wait for the warning about addresses without an owner";
     let refusal = || ApiError::new(StatusCode::CONFLICT, "nothing_to_adopt", cause, remedy);
     let outcome = services.allocator.adopt_unowned().await;
     outcome.map_err(|error| ApiError::of_lease(&error, error.to_string()))?.then_some(Json(Done {})).ok_or_else(refusal)

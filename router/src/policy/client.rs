@@ -16,6 +16,9 @@ use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+/// Below the default timeout of `meshctl`, which would otherwise blame `meshd` for a hung controller.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(14);
+
 /// Why a request failed. Callers add the consequence and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ControllerError {
@@ -79,12 +82,13 @@ pub(crate) fn wait_for<A: Send + 'static>(request: impl Future<Output = Result<A
     Handle::current().block_on(tokio::spawn(request)).map_err(unresponsive)?
 }
 
-/// Forwards a request and streams the response, without a deadline.
+/// Forwards a request and streams the response. Only its head has a deadline.
 pub(crate) async fn forward(socket: &Path, request: Request<Body>) -> Result<Response<Body>> {
     let (mut sender, connection) = connect(socket).await?;
     // The task ends with the response, or when the client disconnects.
     tokio::spawn(connection);
-    Ok(sender.send_request(request).await.map_err(unresponsive)?.map(Body::new))
+    let response = timeout(FORWARD_TIMEOUT, sender.send_request(request)).await.map_err(unresponsive)?;
+    Ok(response.map_err(unresponsive)?.map(Body::new))
 }
 
 async fn connect(socket: &Path) -> Result<(SendRequest<Body>, Connection<TokioIo<UnixStream>, Body>)> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::http::{Method, StatusCode};
 use futures_util::FutureExt;
@@ -30,6 +30,9 @@ const DELAY: Duration = Duration::from_millis(100);
 /// A busy controller must not count as hung, because it would then have to replace its table.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// After a restart, pods that the rules already know keep arriving while gossip and the ring catch up.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
@@ -41,7 +44,9 @@ pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle)
     let Ok((nodes, mut watcher)) = node.watch_node_pods().await else { return };
     let (mut holders, controller) = (Holders::new(&nodes), ControllerClient::new(&socket, RESPONSE_TIMEOUT));
     drop(nodes);
-    let mut pending = BTreeSet::new();
+    // A running controller learns of late arrivals by itself.
+    holders.is_complete = is_updating_rules(controller.clone()).await;
+    let (mut pending, settles_at) = (BTreeSet::new(), Instant::now() + SETTLING_TIME);
     loop {
         let mut next = if pending.is_empty() { Some(watcher.next().await) } else { watcher.next().now_or_never() };
         // All batches are taken at once, so that a hung controller delays them only once.
@@ -55,6 +60,7 @@ pub(crate) async fn watch(policy: PolicyGate, socket: PathBuf, node: NodeHandle)
             next = watcher.next().now_or_never();
         }
         let nodes = if let Some(peers) = changed { node.node_pods(peers).await } else { node.all_node_pods().await };
+        holders.is_complete |= Instant::now() >= settles_at;
         let Ok(mut addresses) = nodes.map(|nodes| holders.update(&nodes)) else { return };
         pending.append(&mut addresses);
         sleep(DELAY).await;
@@ -98,6 +104,8 @@ struct Holders {
     local: Option<PeerId>,
     nodes: BTreeMap<PeerId, BTreeSet<(IpAddr, u64)>>,
     hasher: RandomState,
+    /// Whether an unknown holder is a new one.
+    is_complete: bool,
 }
 
 impl Holders {
@@ -120,7 +128,7 @@ impl Holders {
             let before = self.nodes.remove(&node.node.id).unwrap_or_default();
             changed.extend(before.difference(&now).map(|(address, _)| address));
             // `--policy-wait` governs new local pods.
-            if self.local != Some(node.node.id) {
+            if self.is_complete && self.local != Some(node.node.id) {
                 changed.extend(now.difference(&before).map(|(address, _)| address));
             }
             if !now.is_empty() {

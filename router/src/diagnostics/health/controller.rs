@@ -73,8 +73,8 @@ async fn unreadiness(socket: &Path) -> Option<Fault> {
         Ok(_) => return None,
         Err(ControllerError::Connect(error)) => {
             let cause = format!(
-                "mesh-npc is not running ({error}), so policy changes are not enforced, and new connections are \
-                 blocked if its rules were flushed"
+                "mesh-npc is not running ({error}), so policy changes are not enforced, selectors deny new remote \
+                 pods, and new connections are blocked if its rules were flushed"
             );
             Fault::new(code::POLICY_CONTROLLER_DOWN, cause)
                 .with_remedy("start it, or run `mesh-npc --purge` to stop using network policy")

@@ -31,7 +31,7 @@ fn of_removed(known: &KnownHolders, removed: &[&Holder]) -> Vec<Finding> {
         who: format!("{} addresses", addresses.len()),
         node: known.name(node),
         addresses: addresses.into_iter().take(MAX_NAMED).collect(),
-        reason: "the node was removed but is still running, and other nodes now use its addresses".to_owned(),
+        reason: "the node was removed but may still be running, and other nodes now use its addresses".to_owned(),
         remedy: "restart meshd on it to get new addresses, or shut it down".to_owned(),
     };
     by_node.into_iter().map(finding).collect()
