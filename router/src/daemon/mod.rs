@@ -63,7 +63,7 @@ use crate::peering::control::{ControlEndpoint, ControlQueue, LinkEvent, QueueSin
 use crate::policy::PolicyGate;
 use crate::service_proxy::ServiceProxy;
 use crate::takeover::{Predecessor, TakeoverError, TakeoverQueue, TakeoverServer, notify_service_manager};
-use crate::tasks::{heap, multicast_policy, sandboxes};
+use crate::tasks::{heap, multicast_policy, outdated_policy, sandboxes};
 
 pub use crate::compat::daemon::*;
 pub use error::StartError;
@@ -202,7 +202,7 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     }
     let watch_controller = health::controller::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("mesh-npc check", watch_controller);
-    let watch_pods = crate::policy::outdated::watch(policy.clone(), policy_controller.clone(), node.clone());
+    let watch_pods = outdated_policy::watch(policy.clone(), policy_controller.clone(), node.clone());
     supervisor::spawn("check of outdated policy rules", watch_pods);
     let watch_disk = health::disk::watch(config.state_dir.clone(), allocator.store().clone(), node.clone());
     supervisor::spawn("disk check", watch_disk);

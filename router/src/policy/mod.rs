@@ -7,7 +7,6 @@
 pub(crate) mod client;
 pub(crate) mod labels;
 pub(crate) mod mesh_pods;
-pub(crate) mod outdated;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,4 +3,5 @@
 pub mod check;
 pub(crate) mod heap;
 pub(crate) mod multicast_policy;
+pub(crate) mod outdated_policy;
 pub mod sandboxes;

@@ -18,11 +18,11 @@ use meshwork_wire::PeerId;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::PolicyGate;
-use super::client::ControllerClient;
 use crate::datapath::kernel::POLICY_TABLE;
 use crate::node::NodeHandle;
 use crate::observe::events::history::Since;
+use crate::policy::PolicyGate;
+use crate::policy::client::ControllerClient;
 
 /// Coalesces changes, and gives a running controller the time to apply them.
 const DELAY: Duration = Duration::from_millis(100);
