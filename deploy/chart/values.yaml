@@ -6,8 +6,10 @@ image:
   tag: ""
   pullPolicy: IfNotPresent
 
-# Where the container runtime looks for CNI plugins and configuration; see docs/install/distributions.md.
 cni:
+  # false keeps the cluster's own CNI and policy, and only connects its pods to the mesh; see docs/install/add-on.md.
+  enabled: true
+  # Where the container runtime looks for CNI plugins and configuration; see docs/install/distributions.md.
   binDir: /opt/cni/bin
   confDir: /etc/cni/net.d
 

@@ -20,8 +20,8 @@ use crate::resource::{self, Resource};
 use crate::table::{self, Width};
 use crate::units::sanitize;
 use crate::{
-    cluster, connect, dns, drain, events, install, invite, map, membership, pods, policy, remove, resolver, secret,
-    service,
+    cluster, connect, connection, dns, drain, events, install, invite, map, membership, pods, policy, remove, resolver,
+    secret, service,
 };
 
 /// Runs the parsed command.
@@ -44,6 +44,16 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Node { command } => node(global, &client, command),
         Command::Peer { command } => peer(global, &client, command),
         Command::Cluster { command: ClusterCommand::List } => show(global, &client, table::clusters),
+        Command::Cluster { command: ClusterCommand::Connect(arguments) } => {
+            done(connection::connect(global, &client, &[], arguments))
+        }
+        Command::Cluster { command: ClusterCommand::Offer(arguments) } => {
+            done(connection::offer(global, &client, arguments))
+        }
+        Command::Cluster { command: ClusterCommand::Disconnect(arguments) } => {
+            done(connection::disconnect(&client, &[], arguments))
+        }
+        Command::Cluster { command: ClusterCommand::Call } => done(connection::site::serve(&client)),
         Command::Cluster { command: ClusterCommand::Remove { name } } => cluster::remove(global, &client, name),
         Command::Cluster { command: ClusterCommand::Admit { name } } => {
             post(global, &client, "/v1/clusters/admit", &ClusterName { name: name.clone() })

@@ -6,6 +6,7 @@ mod cli;
 mod cluster;
 mod commands;
 mod connect;
+mod connection;
 mod connectivity;
 mod dns;
 mod drain;

@@ -10,13 +10,17 @@ use meshwork_identity::Secret;
 
 use crate::output::text_to_stdout;
 
-/// Generates a secret and writes it to a new file or to standard output.
-pub(crate) fn generate(file: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) fn random() -> anyhow::Result<Secret> {
     let mut random = [0; 32];
     // Unlike /dev/urandom, this blocks until the kernel's RNG is seeded.
     let source = File::open("/dev/random").and_then(|mut source| source.read_exact(&mut random));
     source.context("cannot read /dev/random")?;
-    let text = Secret::generate(random).to_hex();
+    Ok(Secret::generate(random))
+}
+
+/// Generates a secret and writes it to a new file or to standard output.
+pub(crate) fn generate(file: Option<&Path>) -> anyhow::Result<()> {
+    let text = random()?.to_hex();
     match file {
         Some(path) => write(path, &text),
         None => text_to_stdout(&format!("{}\n", *text)),

@@ -46,7 +46,7 @@ pub(crate) enum TokenCommand {
     },
 }
 
-fn lifetime(text: &str) -> Result<u32, String> {
+pub(crate) fn lifetime(text: &str) -> Result<u32, String> {
     if text.contains('M') {
         return Err("the unit M is ambiguous; use m for minutes or d for days".to_owned());
     }

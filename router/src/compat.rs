@@ -57,7 +57,7 @@ pub(crate) mod node {
     ) -> Result<Ended, FatalError> {
         let defaults = Resolved::new(Config::clone(&parts.config), Settings::default());
         let settings = Resolved { tcp: TcpConfig::default(), ..defaults.expect("the defaults enable nothing") };
-        event_loop::run(parts, &settings, requests, link_events, addresses, stop).await
+        event_loop::run(parts, &settings, Default::default(), requests, link_events, addresses, stop).await
     }
 }
 

@@ -5,6 +5,8 @@
 //! - `membership`: the gossip replica, peer records, trust and removals
 //! - `access`: who may write each store, send each IPAM message and call each method
 //! - [`peering`]: QUIC control links, dialling and duplicate identities
+//! - `connections`: other meshes to which this one is connected
+//! - `add_on`: the pods of another CNI
 //! - `fallback`: TCP connections where UDP is blocked
 //! - [`ipam`]: the allocator, address ownership and quarantine
 //! - [`paths`]: tunnel peers, NAT traversal, VXLAN validation and native routing
@@ -21,12 +23,14 @@
 //! point one way, which `tests/architecture.rs` checks.
 
 mod access;
+mod add_on;
 pub mod api;
 mod bgp;
 mod bypass;
 mod cluster_watch;
 mod compat;
 pub mod config;
+mod connections;
 mod credentials;
 pub mod daemon;
 pub mod datapath;
@@ -57,6 +61,8 @@ pub mod tasks;
 mod testing;
 
 pub use compat::{addresses, check, clear, control, events, kernel, sandboxes};
+#[doc(hidden)]
+pub use credentials::read_connection_input;
 pub use credentials::redeem_token;
 #[doc(hidden)]
 pub use diagnostics::connectivity;

@@ -19,6 +19,10 @@ const FALLBACKS: [Ipv4Net; 4] = [
     Ipv4Net::new_assert(Ipv4Addr::new(100, 80, 0, 0), 12),
 ];
 
+/// The first of 256 ranges for add-on mode, and their prefix length.
+const ADD_ON_POOL: Ipv4Addr = Ipv4Addr::new(248, 0, 0, 0);
+const ADD_ON_LENGTH: u8 = 14;
+
 impl Family {
     /// The prefix lengths that `meshd --ipam-range` accepts.
     const fn supported_lengths(self) -> RangeInclusive<u8> {
@@ -55,7 +59,25 @@ impl ClusterNetworks {
             [false, true] => Some(Family::Ipv6),
             _ => None,
         };
-        PodNetwork { ranges, family, source: format!("{source}{notes}"), has_strict_defaults: true }
+        PodNetwork {
+            ranges,
+            family,
+            source: format!("{source}{notes}"),
+            has_strict_defaults: true,
+            external_ranges: None,
+        }
+    }
+
+    /// Chooses the network of a new installation in add-on mode. The other CNI may take its addresses from a cloud network of
+    /// unknown extent, so the mesh uses reserved ones (RFC 1112). `seed` makes it likely that clusters differ, and need no alias.
+    #[must_use]
+    pub fn choose_add_on(&self, seed: u8) -> PodNetwork {
+        let (cidrs, _) = self.pod_cidrs();
+        let candidates = (0..=u8::MAX).map(|step| u32::from(seed.wrapping_add(step)) << (32 - ADD_ON_LENGTH));
+        let mut candidates = candidates
+            .map(|offset| IpNet::V4(Ipv4Net::new_assert((ADD_ON_POOL.to_bits() + offset).into(), ADD_ON_LENGTH)));
+        let ranges = Vec::from_iter(candidates.find(|range| self.objection(range, &cidrs).is_none()));
+        PodNetwork { ranges, source: "add-on mode".to_owned(), external_ranges: Some(cidrs), ..self.choose() }
     }
 
     /// An IPv4 range for a mesh that runs beside a pod network with the ranges `old`.

@@ -30,6 +30,9 @@ pub struct PodNetwork {
     /// Whether namespace access and egress to a pod's own node are restricted by default. Earlier releases left both open.
     #[serde(default, alias = "restricts_namespaces")]
     pub has_strict_defaults: bool,
+    /// Set in add-on mode: the pod CIDRs of the cluster's own CNI, as far as they are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_ranges: Option<Vec<IpNet>>,
 }
 
 /// An IP family, serialized as a value of `meshd --ip-family`.

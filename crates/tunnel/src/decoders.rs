@@ -91,7 +91,7 @@ impl TestNode {
     /// The node's serialized takeover state.
     #[must_use]
     pub fn handover(&self) -> Vec<u8> {
-        Handover { machine: self.machine.state(self.now) }.to_bytes().to_vec()
+        Handover { machine: self.machine.state(self.now), translations: Vec::new() }.to_bytes().to_vec()
     }
 
     /// Runs a handshake from the peer and keeps its end of the session.

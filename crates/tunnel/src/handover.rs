@@ -6,12 +6,15 @@ use meshwork_wire::frame::{self, FrameError};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::Translation;
 use crate::proto::MachineState;
 
 /// The state of a paused tunnel.
 #[derive(Serialize, Deserialize)]
 pub struct Handover {
     pub(crate) machine: MachineState,
+    #[serde(skip)]
+    pub(crate) translations: Vec<Translation>,
 }
 
 impl Handover {
@@ -30,6 +33,11 @@ impl Handover {
     /// because its nonces would be reused and its packets could be replayed.
     pub fn discard_sessions(&mut self) {
         self.machine.discard_sessions();
+    }
+
+    /// Sets the translations that the inherited sessions need from their first packet. They are not serialized.
+    pub fn set_translations(&mut self, translations: Vec<Translation>) {
+        self.translations = translations;
     }
 
     /// Parses the output of [`Self::to_bytes`].

@@ -57,5 +57,6 @@ pub use multicast::{
     BROADCAST, Flow, HOST, Listeners, MulticastConfig, MulticastIsolation, MulticastScope, MulticastSink,
     MulticastTable, PolicyExemption, PolicyQuery, SenderTraffic, Verdicts,
 };
+pub use packet::translate::Translation;
 pub use relay::MAX_RELAYS;
 pub use stream::{StreamSink, is_stream_address, stream_address};

@@ -60,3 +60,12 @@ allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, seccompProfile: {
 {{- fail (printf "without kube-proxy, the kubernetes Service works only after meshd has started: %s" $remedy) -}}
 {{- end -}}
 {{- end -}}
+
+{{- /* Not empty if the cluster keeps its own CNI, which then enforces policy too. */ -}}
+{{- define "is-add-on" -}}
+{{- if eq (toString (.Values.cni).enabled) "false" }}true{{ end -}}
+{{- end -}}
+
+{{- define "enforces-policy" -}}
+{{- if and .Values.policy.enabled (not (include "is-add-on" .)) }}true{{ end -}}
+{{- end -}}

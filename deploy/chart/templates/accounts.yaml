@@ -79,7 +79,7 @@ metadata:
   labels: {{- include "labels" . | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshwork }
 subjects: [{ kind: ServiceAccount, name: meshwork, namespace: {{ .Release.Namespace }} }]
-{{- if .Values.policy.enabled }}
+{{- if include "enforces-policy" . }}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -1,3 +1,6 @@
+{{- if and (include "is-add-on" .) (or .Values.nodeEncryption .Values.nativeRouting .Values.advertiseRoutes .Values.acceptRoutes (.Values.serviceProxy).enabled (.Values.bgp).peers) }}
+{{- fail "cni.enabled=false cannot be combined with nodeEncryption, nativeRouting, advertiseRoutes, acceptRoutes, serviceProxy or bgp" }}
+{{- end -}}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -46,6 +49,9 @@ spec:
         - { name: MESH_CLUSTER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - { name: MESH_CLUSTER_NAMESPACE_ACCESS, valueFrom: { configMapKeyRef: { name: meshwork, key: MESH_CLUSTER_NAMESPACE_ACCESS, optional: true } } }
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
+        {{- if include "is-add-on" . }}
+        - { name: MESH_CLUSTER_ADD_ON, value: "true" }
+        {{- end }}
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
@@ -59,7 +65,7 @@ spec:
         - { name: state, mountPath: /var/lib/meshwork }
         - { name: run, mountPath: /run/meshwork }
         - { name: plugins, mountPath: /opt/cni/bin }
-      {{- if not .Values.policy.enabled }}
+      {{- if not (include "enforces-policy" .) }}
       # Removes the rules and the cache left from when policy enforcement was enabled.
       - name: without-policies
         image: {{ include "image" . }}
@@ -136,7 +142,7 @@ spec:
         {{- if ne (include "policy-port" .) "6781" }}
         - { name: MESH_NPC_METRICS_LISTEN, value: "127.0.0.1:{{ include "policy-port" . }}" }
         {{- end }}
-        {{- if not .Values.policy.enabled }}
+        {{- if not (include "enforces-policy" .) }}
         - { name: MESHD_POLICY_WAIT, value: none }
         {{- end }}
         securityContext:
@@ -197,6 +203,9 @@ spec:
         - { name: MESHD_MIGRATE_FROM, valueFrom: { configMapKeyRef: { name: meshwork, key: MESHD_MIGRATE_FROM, optional: true } } }
         - { name: MESH_CLUSTER_CACHE_DIR, value: /var/lib/meshwork/namespace-cache }
         - { name: MESH_CLUSTER_COPIES_DIR, value: /var/lib/meshwork/object-copies }
+        {{- if include "is-add-on" . }}
+        - { name: MESH_CLUSTER_ADD_ON, value: "true" }
+        {{- end }}
         {{- if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
@@ -205,7 +214,9 @@ spec:
         volumeMounts:
         - { name: run, mountPath: /run/meshwork }
         - { name: plugins, mountPath: /opt/cni/bin, readOnly: true }
+        {{- if not (include "is-add-on" .) }}
         - { name: networks, mountPath: /etc/cni/net.d }
+        {{- end }}
         - { name: namespace-cache, mountPath: /var/lib/meshwork/namespace-cache }
         - { name: object-copies, mountPath: /var/lib/meshwork/object-copies }
       {{- if (.Values.aws).routeTables }}
@@ -254,7 +265,7 @@ spec:
       - { name: aws-run, hostPath: { path: {{ include "sidecar-directory" (list . "aws") }}, type: DirectoryOrCreate } }
       - { name: no-token, emptyDir: {} }
       {{- end }}
-      {{- if not .Values.policy.enabled }}
+      {{- if not (include "enforces-policy" .) }}
       - { name: policy-cache, hostPath: { path: /var/lib/meshwork/policy-cache, type: DirectoryOrCreate } }
       {{- end }}
       - { name: state, hostPath: { path: /var/lib/meshwork, type: DirectoryOrCreate } }
@@ -262,7 +273,9 @@ spec:
       - { name: object-copies, hostPath: { path: /var/lib/meshwork/object-copies, type: DirectoryOrCreate } }
       - { name: run, hostPath: { path: /run/meshwork, type: DirectoryOrCreate } }
       - { name: plugins, hostPath: { path: {{ (.Values.cni).binDir | default "/opt/cni/bin" | quote }}, type: DirectoryOrCreate } }
+      {{- if not (include "is-add-on" .) }}
       - { name: networks, hostPath: { path: {{ (.Values.cni).confDir | default "/etc/cni/net.d" | quote }}, type: DirectoryOrCreate } }
+      {{- end }}
       - { name: xtables-lock, hostPath: { path: /run/xtables.lock, type: FileOrCreate } }
       - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
       - { name: settings, hostPath: { path: /proc/sys/net, type: Directory } }

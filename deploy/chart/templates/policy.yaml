@@ -1,4 +1,4 @@
-{{- if .Values.policy.enabled }}
+{{- if include "enforces-policy" . }}
 # Rules stay in force without the controller, so an update may stop the old pod first.
 apiVersion: apps/v1
 kind: DaemonSet

@@ -85,6 +85,9 @@ pub(crate) struct PrepareArgs {
     #[command(flatten)]
     pub(crate) runtime: CniDirectories,
 
+    /// Leave the cluster's own CNI in place, and connect its pods to the mesh
+    #[arg(long, env = "MESH_CLUSTER_ADD_ON", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) add_on: bool,
     /// The plugin to install
     #[arg(long, value_name = "FILE", default_value = "/bin/mesh-cni")]
     pub(crate) plugin: PathBuf,
@@ -140,6 +143,9 @@ pub(crate) struct FollowArgs {
     #[arg(long, env = "MESH_CLUSTER_IMPORTS", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) imports: bool,
 
+    /// Leave the cluster's own CNI in place, and connect its pods to the mesh
+    #[arg(long, env = "MESH_CLUSTER_ADD_ON", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) add_on: bool,
     /// Leave new pods on flannel or Weave Net, whose pod CIDR this is, until the Node is labelled meshwork/migrated=true
     #[arg(long, env = "MESHD_MIGRATE_FROM", value_name = "CIDR", value_delimiter = ',')]
     pub(crate) migrate_from: Vec<ipnet::IpNet>,

@@ -12,6 +12,7 @@
 //! - [`rebuilt`]: sets aside the state of another cluster
 //! - [`room`]: keeps a rollout from evicting pods
 //! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
+//! - [`external_pods`]: reports the pods of another CNI in add-on mode
 //! - [`services`]: exports and imports Services
 //! - [`overflows`]: reports objects that exceed their namespace's share of a quota
 //! - [`leave`]: hands over address blocks before a node is deleted
@@ -25,6 +26,7 @@ mod daemon_pods;
 mod elect;
 mod error;
 mod events;
+mod external_pods;
 mod files;
 mod flags;
 mod founding;

@@ -81,7 +81,10 @@ pub(crate) async fn agree(
                     "get ConfigMap meshwork (which needs the roles of the current manifest)",
                 ))?;
                 let settings = settings.and_then(|map| map.data).unwrap_or_default();
-                with_overrides(discover(client, service_ranges).await?.choose(), &settings, invitation)
+                let found = discover(client, service_ranges).await?;
+                let seed = map.metadata.uid.as_deref().and_then(|uid| u8::from_str_radix(uid.get(..2)?, 16).ok());
+                let chosen = if args.add_on { found.choose_add_on(seed.unwrap_or_default()) } else { found.choose() };
+                with_overrides(chosen, &settings, invitation)
             }
         };
         data.insert(NETWORK_KEY.to_owned(), json!(proposal).to_string());
@@ -91,6 +94,10 @@ pub(crate) async fn agree(
             Err(error) => return Err(ClusterError::request("update ConfigMap meshwork-ring")(error)),
         }
     };
+    if network.external_ranges.is_some() != args.add_on {
+        let remedy = "restore the value, or uninstall Meshwork and install it again";
+        return Err(ClusterError::Entry(format!("cannot change cni.enabled in an existing installation; {remedy}")));
+    }
     put(&args.state_dir.join(LOCAL_COPY), json!(network).to_string().as_bytes(), PUBLIC)?;
     tracing::info!(ranges = ?network.ranges, family = ?network.family, source = network.source, "selected the pod network");
     Ok(network)

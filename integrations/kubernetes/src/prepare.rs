@@ -74,6 +74,9 @@ struct Settings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ipam_range: Vec<IpNet>,
     ip_family: Option<Family>,
+    add_on: Option<bool>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    external_pod_range: Vec<IpNet>,
     node_encryption_api_port: Option<u16>,
     #[serde(flatten)]
     joined: Option<Joined>,
@@ -130,7 +133,10 @@ pub(crate) async fn prepare(connection: &Connection, args: &PrepareArgs) -> Resu
     if prepared.has_strict_defaults { put(&marker, b"", PUBLIC).map(drop) } else { remove(&marker) }?;
     let plugin = fs::read(&args.plugin).map_err(|source| ClusterError::File { path: args.plugin.clone(), source })?;
     put(&args.runtime.plugins.join(network::PLUGIN), &plugin, PROGRAM)?;
-    standard::install(&args.runtime.standard_plugins, &args.runtime.plugins)?;
+    // In add-on mode, our plugin serves only Multus, and the others belong to the cluster's CNI.
+    if !args.add_on {
+        standard::install(&args.runtime.standard_plugins, &args.runtime.plugins)?;
+    }
     tracing::info!(node = %args.place.node, "wrote the meshd settings and installed the CNI plugin");
     Ok(())
 }
@@ -204,6 +210,8 @@ async fn fetch(client: Client, args: &PrepareArgs, cache: &DiskCache) -> Result<
         service_range,
         ipam_range: invitation.map_or(network.ranges, |invitation| invitation.ranges.clone()),
         ip_family: network.family,
+        add_on: args.add_on.then_some(true),
+        external_pod_range: network.external_ranges.unwrap_or_default(),
         node_encryption_api_port: unusual_api_port(client).await?,
         // After all requests, so that an outage leaves the files that the cached settings refer to.
         secret_file: write_secrets(&secrets, &args.state_dir)?,
@@ -327,6 +335,8 @@ mod tests {
     #[test]
     fn settings_are_keys_of_the_daemons_file() {
         let settings = Settings {
+            add_on: None,
+            external_pod_range: Vec::new(),
             nickname: "n1".into(),
             cluster: "k8s-1".into(),
             cluster_uid: "1".into(),

@@ -117,7 +117,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// List, invite, revoke and readmit clusters
+    /// List, connect, invite, revoke and readmit clusters
     Cluster {
         #[command(subcommand)]
         command: ClusterCommand,

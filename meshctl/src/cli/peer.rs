@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use crate::connection::arguments::{ConnectArguments, DisconnectArguments, OfferArguments};
 use crate::help::examples;
 use crate::invite::InviteArguments;
 use crate::ping::PingArguments;
@@ -98,6 +99,22 @@ fn peer(text: &str) -> Result<String, Infallible> {
 pub(crate) enum ClusterCommand {
     /// List clusters with their members, secrets and CIDRs
     List,
+    /// Connect this mesh to another running one, whatever their pod CIDRs
+    ///
+    /// Each keeps its own addresses and secret, and a range that collides gets an alias. The command checks both sides and prints
+    /// its plan first. Repeat it to resume.
+    #[command(after_help = examples(&["cluster connect --token-file token --name west", "cluster connect --token-file token --dry-run"]))]
+    Connect(ConnectArguments),
+    /// Print a token with which another mesh's administrator runs `cluster connect`
+    ///
+    /// The token works once and contains no mesh secret. `token list` and `token revoke` apply to it.
+    #[command(after_help = examples(&["cluster offer --name east > token"]))]
+    Offer(OfferArguments),
+    /// Undo `cluster connect`
+    Disconnect(DisconnectArguments),
+    /// Serve one request of `kubectl meshwork` from standard input
+    #[command(hide = true)]
+    Call,
     /// Print an invitation for another host or cluster
     ///
     /// The invitation contains the mesh secret, so anyone who has it can join until the next rotation. Prefer

@@ -141,7 +141,7 @@ fn check_prerequisites(node: &Value, range: Ipv4Net) -> Result<String, String> {
         return Err(overlap(range, "node address", text(inside)));
     }
     if condition(node, "Ready").is_some_and(|ready| ready["status"] == "True") {
-        return Err("a CNI plugin is already installed; see `kubectl meshwork migrate`, or remove it and its file in /etc/cni/net.d".to_owned());
+        return Err("a CNI plugin is already installed; keep it with the Helm value cni.enabled=false, replace it with `kubectl meshwork migrate`, or remove it and its file in /etc/cni/net.d".to_owned());
     }
     Ok(format!("Linux {linux}, {architecture}, no CNI plugin yet"))
 }

@@ -3,6 +3,8 @@
 //! The binary acts as this plugin when it is invoked as `kubectl-meshwork`. It uses `kubectl exec` to reach each node's
 //! pod.
 
+mod connection;
+mod coredns;
 mod discovery;
 mod flows;
 mod install;
@@ -26,6 +28,7 @@ use serde_json::{Map, Value};
 use self::discovery::DAEMON_SELECTOR;
 use self::terminal::{printable, relay};
 use crate::cli::{self, CheckCommand, Cli, ClusterCommand, Format, Global, aliases};
+use crate::connection::{connect, disconnect, offer};
 use crate::output::{text_to_stdout, to_stdout};
 pub(crate) use migrate::MigrateArguments;
 
@@ -54,6 +57,7 @@ const READ_ONLY: &[(&str, &[&str])] = &[
     ("dns", &["list", "lookup"]),
     ("policy", &["list", "explain"]),
     ("invite", &[]),
+    ("clusters", &[]),
 ];
 
 /// Longer than the usual polling interval, because each check runs `kubectl` several times.
@@ -106,6 +110,15 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Ui(arguments), _) => ui::run(&invocation, &cli.global, arguments).map(|()| true),
         (cli::Command::Flows(arguments), _) => flows::run(&invocation, arguments),
         (cli::Command::Migrate(arguments), _) => Ok(migrate::run(&invocation, &cli.global, arguments)),
+        (cli::Command::Cluster { command: ClusterCommand::Connect(arguments) }, _) => {
+            connection::run(&invocation, &arguments.to, |local, others| connect(&cli.global, local, others, arguments))
+        }
+        (cli::Command::Cluster { command: ClusterCommand::Disconnect(arguments) }, _) => {
+            connection::run(&invocation, &arguments.from, |local, others| disconnect(local, others, arguments))
+        }
+        (cli::Command::Cluster { command: ClusterCommand::Offer(arguments) }, _) => {
+            connection::run(&invocation, &[], |local, _| offer(&cli.global, local, arguments))
+        }
         // Any node can manage the mesh's credentials.
         (cli::Command::Token(_) | cli::Command::Secret { .. }, None) => run_on_one(&invocation),
         // One node directs the test on all others.
@@ -160,6 +173,14 @@ impl Invocation {
                 Ok(invocation)
             }
             Some("connectivity" | "flows" | "migrate" | "report" | "secret" | "token" | "trace" | "ui") => {
+                Ok(invocation)
+            }
+            Some("cluster")
+                if matches!(
+                    invocation.arguments.get(1).map(String::as_str),
+                    Some("connect" | "disconnect" | "offer")
+                ) =>
+            {
                 Ok(invocation)
             }
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {

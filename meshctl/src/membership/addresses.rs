@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 use meshwork_api::client::Client;
+use meshwork_api::connection::Profile;
 use meshwork_api::model::{
     Connection, ConnectionState, Connections, DEFAULT_PORT, Direction, Peer, PeerState, Peers, PeersReport,
     StatusReport,
@@ -35,12 +36,7 @@ pub(crate) fn choose(client: &Client, report: &StatusReport, given: &[String]) -
     if !given.is_empty() {
         return Ok(given.to_vec());
     }
-    let (PeersReport { members: Peers { mut peers, .. }, ephemeral, .. }, Connections { connections, .. }) =
-        (client.get("/v1/peers")?, client.get("/v1/connections")?);
-    // A token outlives workers, and the cloud gives their addresses to other machines.
-    peers.retain(|peer| peer.is_self || ephemeral.iter().all(|worker| worker.id != peer.id));
-    let listeners = report.tcp_fallback.as_ref().map(|fallback| fallback.listeners.clone()).unwrap_or_default();
-    let addresses = with_tcp_listeners(ranked(&peers, &connections), listeners);
+    let addresses = of_mesh(client, report)?;
     if addresses.is_empty() {
         bail!("no peer advertises a usable address; set --address");
     }
@@ -52,6 +48,19 @@ pub(crate) fn choose(client: &Client, report: &StatusReport, given: &[String]) -
         );
     }
     Ok(addresses)
+}
+
+pub(crate) fn of_mesh(client: &Client, report: &StatusReport) -> anyhow::Result<Vec<String>> {
+    let (PeersReport { members: Peers { mut peers, .. }, ephemeral, .. }, Connections { connections, .. }) =
+        (client.get("/v1/peers")?, client.get("/v1/connections")?);
+    // A token outlives workers, and the cloud gives their addresses to other machines.
+    peers.retain(|peer| peer.is_self || ephemeral.iter().all(|worker| worker.id != peer.id));
+    // A connected mesh's nodes cannot serve this one's tokens. An older daemon has no profile, and no connections.
+    if let Some(profile) = client.get::<Profile>("/v1/clusters/profile").ok().filter(|it| !it.connections.is_empty()) {
+        peers.retain(|peer| profile.names.contains(&peer.cluster));
+    }
+    let listeners = report.tcp_fallback.as_ref().map(|fallback| fallback.listeners.clone()).unwrap_or_default();
+    Ok(with_tcp_listeners(ranked(&peers, &connections), listeners))
 }
 
 /// The addresses of live nodes, and those at which this node has links, best first.

@@ -20,6 +20,9 @@ pub(super) enum Credential {
 
 impl Credential {
     fn parse(text: &str) -> anyhow::Result<Self> {
+        if text.trim_start().starts_with("meshwork+connect+") {
+            bail!("this token connects two running meshes; use it with `meshctl cluster connect --token-file FILE`");
+        }
         Ok(if Token::is_meant(text) {
             Self::Token(Token::parse(text)?)
         } else {
@@ -44,7 +47,7 @@ pub(super) fn find(arguments: &JoinArguments) -> anyhow::Result<Option<Credentia
     let start = (0..words.len()).find(|start| Invitation::is_meant(&words[*start..].join(" ")));
     let (credential, given) = match (&arguments.token_file, start) {
         (None, None) => return Ok(None),
-        (Some(file), None) => (Credential::parse(&read(file)?)?, words.clone()),
+        (Some(file), None) => (Credential::parse(&read(file, "token create")?)?, words.clone()),
         (None, Some(start)) => split(words, start)?,
         (Some(_), Some(_)) => bail!("--token-file cannot be combined with another token or invitation"),
     };
@@ -81,17 +84,19 @@ fn split(words: &[String], start: usize) -> anyhow::Result<(Credential, Vec<Stri
 }
 
 /// Reads a token or an invitation from a file, or from standard input if the path is `-`.
-fn read(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read(path: &Path, creator: &str) -> anyhow::Result<String> {
     // The error below would quote the secret.
     if !path.exists() && Invitation::is_meant(&path.to_string_lossy()) {
-        bail!("cannot read the token: --token-file was given a token, not a file; omit the flag");
+        bail!(
+            "cannot read the token: --token-file was given a token, not a file; save it in one, or pass it on standard input with -"
+        );
     }
     let read = || {
         let source: Box<dyn Read> = if path == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
         let mut text = String::new();
         source.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
         if text.len() as u64 > MAX_FILE_BYTES || !Invitation::is_meant(&text) {
-            bail!("it does not contain the output of `meshctl token create`");
+            bail!("it does not contain the output of `meshctl {creator}`");
         }
         Ok(text)
     };
@@ -117,7 +122,7 @@ mod tests {
     #[test]
     fn a_token_in_place_of_a_file_name_is_not_quoted() {
         let token = Token::new(&Secret::generate([1; 32]), PeerId([2; 16]), TokenId([3; 8]), vec!["a".to_owned()]);
-        let quotes = |name: &str| format!("{:#}", read(Path::new(name)).unwrap_err()).contains(name);
+        let quotes = |name: &str| format!("{:#}", read(Path::new(name), "token create").unwrap_err()).contains(name);
         assert!(!quotes(&token.unwrap().to_text()) && quotes("/missing/token"));
     }
 

@@ -6,7 +6,7 @@
 
 pub(crate) mod addresses;
 mod admission;
-mod credential;
+pub(crate) mod credential;
 mod paths;
 mod rollback;
 mod routes;

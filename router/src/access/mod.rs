@@ -3,9 +3,12 @@
 //! A row names the writers, and what a restricted cluster (one that is admitted by `--cluster-secret`) may write about. Where it
 //! has no condition, a value can only describe its writer. Code that reads or writes a store without a row does not compile,
 //! nor does a message without one, and a method without one is refused.
+//!
+//! A connected mesh is restricted too. The function after `=>` first rewrites its entries into local addresses.
 
 #[cfg(test)]
 mod arbitrary_tests;
+mod import;
 #[cfg(test)]
 mod tests;
 
@@ -30,7 +33,8 @@ use crate::ipam::ephemeral::Lifetimes;
 use crate::ipam::pods::{Controllers, WithheldLabels};
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::membership::bindings::BoundRanges;
-use crate::membership::{Access, Confinement, Guarded, Mesh};
+use crate::membership::connected::Announcements;
+use crate::membership::{Access, Confinement, Guarded, Importer, Mesh};
 use crate::paths::native::NativeRecords;
 use crate::pools::{PoolDefinitions, PoolMembers};
 use crate::rpc::Callers;
@@ -38,13 +42,18 @@ use crate::rpc::message::RpcNonces;
 use crate::subnets::{Advertisements, RouteSites};
 
 macro_rules! stores {
-    ($($store:ty: $writers:ident $(, |$it:ident, $key:pat_param, $value:pat_param| $condition:expr)?;)*) => {
+    ($($store:ty: $writers:ident $(, |$it:ident, $key:pat_param, $value:pat_param| $condition:expr)? $(=> $import:path)?;)*) => {
         $(impl Guarded for $store {
             const WRITERS: Access = Access::$writers;
 
             fn is_within(_writer: &Confinement<'_>, _key: &Self::Key, _value: &Self::Value) -> bool {
                 $(let ($it, $key, $value) = (_writer, _key, _value); if !$condition { return false; })?
                 true
+            }
+
+            fn import(_importer: &Importer<'_>, _key: &mut Self::Key, _value: &mut Self::Value) -> Option<()> {
+                $($import(_importer, _key, _value)?;)?
+                Some(())
             }
         })*
 
@@ -59,6 +68,7 @@ stores! {
     // Membership. `Trust` authenticates the first two, and refuses a record whose ranges are outside its cluster's binding.
     Peers: Anyone;
     Affiliations: Anyone;
+    Announcements: Anyone;
     // Gossip itself reads these to find routes, which may lead through any node.
     Links: Anyone;
     // Each needs an authenticator under the mesh secret.
@@ -72,7 +82,8 @@ stores! {
     RpcNonces: Member;
 
     // IPAM. The allocator discards the claims of former members.
-    Ring: Known, |it, prefix, block| it.owns(IpNet::V4(*prefix)) && (it.shares_range() || it.includes(block.owner));
+    Ring: Known, |it, prefix, block| it.owns(IpNet::V4(*prefix)) && (it.shares_range() || it.includes(block.owner))
+        => Importer::block;
     Removals: Member, |it, peer, _| it.includes(*peer);
     WitnessSets: Known;
     SmallBlockSupport: Known;
@@ -82,23 +93,24 @@ stores! {
     Lifetimes: Anyone;
     PoolDefinitions: Trusted;
     PoolMembers: Trusted;
-    FloatingEntries: Member, |it, address, _| it.owns(IpAddr::V4(*address));
+    FloatingEntries: Member, |it, address, _| it.owns(IpAddr::V4(*address)) => FloatingEntries::translate;
 
     // Pods and names. Policy and services count an address only on the node that owns it, and the mesh zone ranks a
     // restricted cluster's names last.
-    Pods: Member, |it, _, pod| pod.addresses.iter().all(|address| it.may_name(*address));
-    Names: Member, |it, _, records| records.iter().filter_map(address_of).all(|address| it.may_name(address));
-    Services: Member;
+    Pods: Member, |it, _, pod| pod.addresses.iter().all(|address| it.may_name(*address)) => import::pod;
+    Names: Member, |it, _, records| records.iter().filter_map(address_of).all(|address| it.may_name(address))
+        => import::names;
+    Services: Member => import::service;
     LabelRequests: Member;
     PodLabels: Member;
     Controllers: Member;
     WithheldLabels: Trusted;
-    Groups: Member;
+    Groups: Member => import::ignore;
 
     // Routes. Subnets are routed only as `--accept-route` allows.
     Hosts: Trusted;
     NativeRecords: Trusted;
-    Advertisements: Member;
+    Advertisements: Member => import::ignore;
     RouteSites: Member;
 }
 
@@ -145,9 +157,10 @@ enum MethodName {
     Diagnostic(&'static str),
 }
 
-const METHODS: [(MethodName, Access); 16] = [
+const METHODS: [(MethodName, Access); 17] = [
     // Its only packet goes to the caller's own validated endpoint.
     (MethodName::Plain("netcheck"), Access::Member),
+    (MethodName::Plain("connection.fetch"), Access::MeshSecret),
     (MethodName::Plain("token.redeem"), Access::Trusted),
     (MethodName::Plain("token.revoke"), Access::Trusted),
     (MethodName::Diagnostic("connectivity"), Access::Trusted),

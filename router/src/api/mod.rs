@@ -4,10 +4,12 @@
 //! open the socket.
 
 mod bgp;
+mod connections;
 mod connectivity;
 mod context;
 mod dns;
 mod errors;
+mod external;
 mod floating;
 mod flows;
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use super::{connectivity, flows, netcheck, tokens};
-use crate::credentials::{RedeemToken, RevokeToken};
+use crate::credentials::{FetchConnection, RedeemToken, RevokeToken};
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
 /// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
@@ -28,6 +28,7 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
         name if name.starts_with(crate::diagnostics::trace::METHOD_PREFIX) => context.trace.serve(call).await,
         flows::ReadFlows::NAME => call.serve::<flows::ReadFlows, _>(|_, query| flows::serve_page(context, query)).await,
         flows::ReadMap::NAME => call.serve::<flows::ReadMap, _>(|_, _| flows::serve_map(context)).await,
+        FetchConnection::NAME => super::connections::serve_fetch(context, call).await,
         RedeemToken::NAME => tokens::serve_redeem(context, call).await,
         RevokeToken::NAME => tokens::serve_revoke(context, call).await,
         _ => Err(Refusal::UnknownMethod),

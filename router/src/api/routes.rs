@@ -56,6 +56,11 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/clusters", get(clusters))
         .route("/v1/clusters/remove", post(revoke_cluster))
         .route("/v1/clusters/admit", post(admit))
+        .route("/v1/clusters/profile", get(super::connections::profile))
+        .route("/v1/clusters/offer", post(super::connections::offer))
+        .route("/v1/clusters/inspect", post(super::connections::inspect))
+        .route("/v1/clusters/connect", post(super::connections::connect))
+        .route("/v1/clusters/disconnect", post(super::connections::disconnect))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))
         .route("/v1/tokens/revoke", post(tokens::revoke))
         .route("/v1/secret", get(rotation::status))
@@ -94,6 +99,7 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/hide", post(hide))
         .route("/v1/pods", get(streams::pods).post(pods::lease))
         .route("/v1/pods/mesh", get(streams::mesh_pods))
+        .route("/v1/pods/external", post(super::external::replace))
         .route("/v1/pods/confirm", post(pods::confirm))
         .route("/v1/pods/release", post(pods::release))
         .route("/v1/dns", get(dns::list))
@@ -163,8 +169,9 @@ async fn clusters(State(services): State<Services>) -> Reply<Clusters> {
     Ok(Json(services.node.clusters().await?))
 }
 
-async fn revoke_cluster(State(services): State<Services>, Body(request): Body<ClusterName>) -> Reply<RevokedCluster> {
-    Ok(Json(services.node.revoke_cluster(request.name).await??))
+async fn revoke_cluster(State(context): State<Context>, Body(request): Body<ClusterName>) -> Reply<RevokedCluster> {
+    super::connections::ensure_unconnected(&context, &request.name).await?;
+    Ok(Json(context.services.node.revoke_cluster(request.name).await??))
 }
 
 async fn admit(State(services): State<Services>, Body(request): Body<ClusterName>) -> Reply<Done> {

@@ -12,6 +12,9 @@ use crate::credentials::{RedeemToken, RevokeToken, TokenFailure};
 use crate::rpc::{Call, Outcome, Refusal};
 
 pub(super) async fn create(State(context): State<Context>, Body(request): Body<TokenOptions>) -> Reply<NewToken> {
+    if let Some(cluster) = &request.request.cluster {
+        super::connections::ensure_unconnected(&context, cluster).await?;
+    }
     let credentials = context.credentials()?;
     Ok(Json(credentials.tokens().create(&credentials.secrets().await, request).await?))
 }

@@ -70,6 +70,8 @@ pub struct HostSettings {
 
     #[command(flatten)]
     pub(crate) migration: super::migration::MigrationSettings,
+    #[command(flatten)]
+    pub(crate) add_on: super::add_on::AddOnSettings,
 
     #[command(flatten)]
     pub(crate) ephemeral: super::ephemeral::EphemeralSettings,

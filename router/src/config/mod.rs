@@ -3,6 +3,7 @@
 //! [`Settings`] declares the settings, each feature in its own file. `Resolved` rejects invalid or contradictory values before
 //! the host is modified.
 
+mod add_on;
 mod bgp;
 mod bgp_peer;
 mod cluster_ranges;

@@ -18,7 +18,7 @@ const MAX_EXEMPT_PORTS: usize = 32;
 pub(crate) struct NodeEncryption {
     /// Also encrypt traffic to the host addresses of this cluster's nodes that set this option
     #[arg(long, env = "MESHD_NODE_ENCRYPTION", value_parser = BoolishValueParser::new())]
-    node_encryption: bool,
+    pub(super) node_encryption: bool,
 
     /// Exempt a port (5000, 51820/udp) from node encryption, besides SSH, HTTPS and Kubernetes' control plane; repeatable
     #[arg(long, env = "MESHD_NODE_ENCRYPTION_EXEMPT", value_name = "PORT", value_delimiter = ',', value_parser = port)]

@@ -8,6 +8,7 @@ use meshwork_kubernetes::Server;
 use meshwork_logging::LogFormat;
 use meshwork_tunnel::DatapathOptions;
 
+use super::add_on::{self, AddOnSettings};
 use super::datapath::FlowCacheMode;
 use super::migration::MigrationSettings;
 use super::{
@@ -29,6 +30,7 @@ pub(crate) struct Resolved {
     pub(crate) pods: PodSettings,
     pub(crate) recovery: RecoverySettings,
     pub(crate) migration: MigrationSettings,
+    pub(crate) add_on: AddOnSettings,
     pub(crate) ephemeral_timeout_s: Option<u32>,
     /// Its default depends on the state directory, which is opened later.
     pub(crate) diagnostics: DiagnosticsSettings,
@@ -56,12 +58,13 @@ impl Resolved {
         // All features must use one server, and only `config` includes a kubeconfig from the configuration file.
         let server = config.dns.as_ref().and_then(|dns| Some(dns.cluster.as_ref()?.server.clone()));
         let server = server.or_else(|| Server::find(flags.kubeconfig.as_deref()));
-        Ok(Self {
+        let resolved = Self {
             is_idle: flags.idle,
             log_format,
             manages_firewall: host.host_firewall == HostFirewall::Auto,
             allowed_sources: IpNet::aggregate(&host.allow_source),
-            restricts_transit: host.host_forwarding == HostForwarding::Auto,
+            restricts_transit: host.host_forwarding == HostForwarding::Auto && !host.add_on.add_on,
+            add_on: host.add_on,
             datapath: datapath.options(),
             flow_cache: datapath.flow_cache == FlowCacheMode::Auto,
             pods,
@@ -81,7 +84,8 @@ impl Resolved {
                 host.service_proxy.resolve(server, &config)?
             },
             config: Arc::new(config),
-        })
+        };
+        add_on::validate(&resolved).map(|()| resolved)
     }
 }
 

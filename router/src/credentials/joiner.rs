@@ -63,19 +63,26 @@ pub fn redeem_token() -> Result<(), String> {
 }
 
 async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
+    let (json, answered) = present(token, frame::encode(&claim)).await?;
+    read_grant(&json, token, &answered)
+}
+
+/// Proves the token to any of its members and sends a request. Returns the reply, and the address from which it came.
+pub(super) async fn present(token: &Token, request: Vec<u8>) -> Result<(Zeroizing<Vec<u8>>, String), String> {
     let (dialers, mut attempts) = (Dialers::new()?, JoinSet::new());
     for (position, address) in (0..).zip(token.addresses()) {
         let (target, address, dialers, token) =
             (Target::parse(address)?, address.clone(), dialers.clone(), token.clone());
+        let request = request.clone();
         attempts.spawn(async move {
             let failed = |error: LinkError| vec![format!("{target}: {}", explain(&error))];
             let attempt = async {
                 let exchange = dialers.connect(&target, STAGGER * position).await?;
                 dialers.has_connected.store(true, Ordering::Relaxed);
-                ask(exchange, &token, claim).await.map_err(failed)
+                ask(exchange, &token, &request).await.map_err(failed)
             };
             match timeout(STAGGER * position + EXCHANGE_TIMEOUT, attempt).await {
-                Ok(Ok(JoinReply::Granted(json))) => Ok(read_grant(&Zeroizing::new(json), &token, &address)),
+                Ok(Ok(JoinReply::Granted(json))) => Ok(Ok((Zeroizing::new(json), address))),
                 Ok(Ok(JoinReply::Refused(reason))) => Ok(Err(printable(&reason))),
                 Ok(Ok(JoinReply::Failed(reason))) => Err(vec![format!("{target}: {}", printable(&reason))]),
                 Ok(Err(failures)) => Err(failures),
@@ -178,13 +185,13 @@ impl Dialers {
     }
 }
 
-async fn ask(mut exchange: Exchange, token: &Token, claim: Claim) -> Result<JoinReply, LinkError> {
+async fn ask(mut exchange: Exchange, token: &Token, request: &[u8]) -> Result<JoinReply, LinkError> {
     let key = Secrets::new(vec![token.key()]).expect("one secret is a valid list");
     let (proof, opening) = Dialler::new(&key, exchange.channel())?;
     exchange.send(&frame::encode(&Hello::Join { issuer: token.issuer(), id: token.id(), opening })).await?;
     // Nothing from the other end is trusted before it has proved the token's key.
     proof.receive(&exchange.receive(MAX_HELLO).await?)?;
-    exchange.send(&frame::encode(&claim)).await?;
+    exchange.send(request).await?;
     let reply = Zeroizing::new(exchange.receive(MAX_GRANT_BYTES).await?);
     frame::decode(&reply, MAX_GRANT_BYTES).map_err(|_| LinkError::Misbehaved("malformed reply to a join request"))
 }

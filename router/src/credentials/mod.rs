@@ -1,5 +1,6 @@
 //! Join tokens and secrets: the I/O around [`meshwork_credentials`]. A client of the event loop.
 
+mod connections;
 mod files;
 mod joiner;
 mod pools;
@@ -16,9 +17,11 @@ use meshwork_wire::frame;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+pub use self::connections::read_connection_input;
+pub(crate) use self::connections::{ConnectionError, FetchConnection};
 pub use self::joiner::redeem_token;
 use self::pools::{Kind, Pools};
-pub(crate) use self::rotation::{RotationError, Rotator, load_keychain};
+pub(crate) use self::rotation::{RotationError, Rotator, Stored, load_keychain};
 pub(crate) use self::tokens::{RedeemToken, RevokeToken, TokenFailure, Tokens};
 use crate::peering::control::{Exchange, ExchangeEvent, LinkError};
 
@@ -38,6 +41,10 @@ impl Credentials {
         let rotator = credentials.rotator();
         meshwork_supervisor::spawn("secret rotation", async move {
             let _ = rotator.run().await;
+        });
+        let rotator = credentials.rotator();
+        meshwork_supervisor::spawn("replication of connections", async move {
+            let _ = rotator.replicate_connections().await;
         });
         meshwork_supervisor::spawn("credential exchange server", Arc::clone(&credentials).serve(events));
         credentials
@@ -91,7 +98,11 @@ impl Credentials {
     async fn answer(&self, exchange: Exchange, hello: &[u8]) -> Result<(), LinkError> {
         match frame::decode(hello, MAX_HELLO).map_err(|_| LinkError::Misbehaved("malformed credential request"))? {
             Hello::Join { issuer, id, opening } => {
-                self.tokens.serve_join(exchange, self.secrets().await, (issuer, id), &opening).await
+                let (secrets, token) = (self.secrets().await, (issuer, id));
+                match tokens::authenticate(exchange, &secrets, token, &opening).await? {
+                    (exchange, tokens::Purpose::Join) => self.tokens.serve_join(exchange, secrets, token).await,
+                    (exchange, tokens::Purpose::Connect) => self.serve_offer(exchange, token).await,
+                }
             }
             Hello::Sync => self.rotator.answer(exchange).await,
         }

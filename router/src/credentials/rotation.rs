@@ -20,8 +20,10 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
+use super::connections::{Table, Usable};
 use super::{EXCHANGE_TIMEOUT, files, secret_files};
 use crate::config::Config;
+use crate::membership::connected::is_scope;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_id;
 use crate::node::{NameError, NodeGone, NodeHandle};
@@ -64,6 +66,22 @@ impl From<NodeGone> for LinkError {
     }
 }
 
+/// The secrets before any rotation: those in the files, and those of connections to other meshes.
+pub(crate) struct Stored {
+    files: Secrets,
+    pub(super) table: Table,
+}
+
+impl Stored {
+    pub(crate) fn load(config: &Config, files: Secrets) -> Result<Self, StateError> {
+        Ok(Self { files, table: super::connections::load(config)? })
+    }
+
+    pub(crate) fn usable(&self, config: &Config) -> Usable {
+        self.table.usable(config, &self.files)
+    }
+}
+
 /// Combines the secret files with the rotations in the state directory.
 pub(crate) fn load_keychain(config: &Config, me: PeerId, configured: &Secrets) -> Result<Keychain, StateError> {
     let path = config.state_dir.join(KEYRINGS_FILE);
@@ -82,8 +100,11 @@ pub(crate) fn load_keychain(config: &Config, me: PeerId, configured: &Secrets) -
     Ok(keychain)
 }
 
-struct State {
-    keychain: Keychain,
+pub(super) struct State {
+    pub(super) keychain: Keychain,
+    pub(super) stored: Stored,
+    /// Since when a peer has announced a keyring that this node lacks.
+    pub(super) behind_since: Option<Instant>,
     saved: Option<Zeroizing<Vec<u8>>>,
     /// What the event loop has: the secrets, the statuses and the number of revoked identities.
     applied: Option<(Secrets, Vec<SecretStatus>, usize)>,
@@ -104,33 +125,54 @@ impl State {
 }
 
 pub(crate) struct Rotator {
-    config: Arc<Config>,
-    node: NodeHandle,
+    pub(super) config: Arc<Config>,
+    pub(super) node: NodeHandle,
     dialer: ExchangeDialer,
     /// Held until a change is saved and applied, so that no peer gets a secret which a crash could lose.
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     /// What [`HOLDERS_FILE`] contains. Locked before `state`, which is free while that file is written.
     holders: Mutex<Vec<u8>>,
 }
 
 impl Rotator {
-    pub(crate) fn new(config: Arc<Config>, node: NodeHandle, dialer: ExchangeDialer, keychain: Keychain) -> Self {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        node: NodeHandle,
+        dialer: ExchangeDialer,
+        keychain: Keychain,
+        stored: Stored,
+    ) -> Self {
         let (saved, holders) = (keychain.to_saved(), keychain.holders());
-        let state = State { keychain, saved, applied: None, outdated_files: Vec::new(), has_save_failed: false };
+        let state = State {
+            keychain,
+            stored,
+            behind_since: None,
+            saved,
+            applied: None,
+            outdated_files: Vec::new(),
+            has_save_failed: false,
+        };
         Self { config, node, dialer, state: Mutex::new(state), holders: Mutex::new(holders) }
     }
 
-    /// The newest secrets, the primary first.
+    /// The newest secrets, the primary first. Those of connections are left out, because they travel with their terms.
     pub(crate) async fn newest(&self) -> Vec<SharedSecret> {
-        self.state.lock().await.keychain.newest()
+        let mut secrets = self.state.lock().await.keychain.newest();
+        secrets.retain(|shared| !shared.cluster.as_deref().is_some_and(is_scope));
+        secrets
     }
 
     /// Follows the secret files after they were reloaded.
     pub(crate) async fn configure(&self, configured: &Secrets) -> Result<(), NodeGone> {
         let mut state = self.state.lock().await;
-        state.keychain.configure(configured);
+        state.stored.files = configured.clone();
+        self.reconfigure(&mut state).await
+    }
+
+    pub(super) async fn reconfigure(&self, state: &mut State) -> Result<(), NodeGone> {
+        state.keychain.configure(&state.stored.usable(&self.config).secrets);
         state.applied = None;
-        self.commit(&mut state).await
+        self.commit(state).await
     }
 
     /// Starts a rotation. It is durable on return.
@@ -171,7 +213,9 @@ impl Rotator {
             revoked.iter().filter(|peer| view.has_other_secret(peer.id, is_known)).cloned().collect();
         let mut report = RotationReport::from(RotationStarted { revoked, with_other_secrets, dropped, too_old });
         report.replaces_mesh_secret = Some(replaced.contains(&None));
-        report.replaces_cluster_secrets = replaced.into_iter().flatten().collect();
+        let connected = state.stored.usable(&self.config).connected;
+        let name = |scope: String| connected.by_scope(&scope).map_or(scope, |(_, terms)| terms.remote.name.clone());
+        report.replaces_cluster_secrets = replaced.into_iter().flatten().map(name).collect();
         Ok(report)
     }
 
@@ -214,6 +258,7 @@ impl Rotator {
             }
             self.commit(&mut state).await?;
             let ahead = state.ahead(&view);
+            state.behind_since = sources.behind_since.filter(|_| !ahead.is_empty());
             is_busy = state.keychain.is_rotating() || !ahead.is_empty();
             drop(state);
             if let Some((peer, address)) = sources.next(Instant::now(), &ahead, &view) {
@@ -313,21 +358,19 @@ impl Rotator {
     /// would catch up again.
     async fn commit(
         &self,
-        State { keychain, saved, applied, outdated_files, has_save_failed, .. }: &mut State,
+        State { keychain, stored, saved, applied, outdated_files, has_save_failed, .. }: &mut State,
     ) -> Result<(), NodeGone> {
         let failure = self.save(keychain, saved).await.err();
         if let Some(error) = failure.as_ref().filter(|_| !*has_save_failed) {
             tracing::error!(%error, "failed to save the rotated secret; it stays in use, and the write will be retried");
         }
         *has_save_failed = failure.is_some();
-        let update = KeyringUpdate {
-            secrets: keychain.secrets(),
-            enrollment: keychain.enrollment(),
-            statuses: keychain.statuses(),
-        };
-        let summary = Some((update.secrets.clone(), update.statuses.clone(), update.enrollment.revoked.len()));
+        let (secrets, enrollment, statuses) = (keychain.secrets(), keychain.enrollment(), keychain.statuses());
+        let summary = Some((secrets.clone(), statuses.clone(), enrollment.revoked.len()));
         if summary != *applied {
-            self.node.apply_keyrings(update).await?;
+            let mut connected = stored.usable(&self.config).connected;
+            connected.revoked = &enrollment.revoked - &keychain.revoked_under(|name| !name.is_some_and(is_scope));
+            self.node.apply_keyrings(KeyringUpdate { secrets, enrollment, statuses, connected }).await?;
             *applied = summary;
             *outdated_files = secret_files::update(&self.config, keychain).await;
         }

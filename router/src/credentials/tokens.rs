@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
+use super::connections::token_secret;
 use super::files;
 use crate::config::Target;
 use crate::membership::tokens::ListedToken;
@@ -31,10 +32,10 @@ const LEDGER_FILE: &str = "tokens";
 /// The most tokens with the most claims.
 const MAX_LEDGER_BYTES: usize = 16 << 20;
 
-const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a joiner may take to send its claim, and to close after the reply. An expired token gets this far.
-const JOINER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const JOINER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks a token's issuer to check or count a use. No secret is involved.
 pub(crate) struct RedeemToken;
@@ -55,7 +56,7 @@ pub(crate) enum Step {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Redemption {
-    settings: JoinSettings,
+    pub(super) settings: JoinSettings,
     cluster_key_id: Option<KeyId>,
 }
 
@@ -197,36 +198,34 @@ impl Tokens {
             .map(|settings| Tenure::new(Redemption { settings, cluster_key_id: record.cluster_key_id }, is_ephemeral)))
     }
 
-    /// Authenticates a joiner by its token's key, and answers it.
+    pub(super) async fn ask_issuer(
+        &self,
+        (issuer, id): (PeerId, TokenId),
+        claim: Claim,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<Tenure<Redemption>, JoinReply> {
+        // The issuer counts a claim only once.
+        let call = |remaining| self.node.call::<RedeemToken>(issuer, (id, claim, step), remaining);
+        match repeat::until_answered(deadline, call).await {
+            Ok(confirmed) => confirmed.map_err(JoinReply::Refused),
+            Err(error) => Err(JoinReply::Failed(format!("the token's issuer must confirm each use: {error}"))),
+        }
+    }
+
+    /// Answers a joiner that has proved its token's key.
     pub(super) async fn serve_join(
         &self,
         mut exchange: Exchange,
         secrets: Vec<SharedSecret>,
-        (issuer, id): (PeerId, TokenId),
-        opening: &[u8],
+        token: (PeerId, TokenId),
     ) -> Result<(), LinkError> {
-        let key = Secret::generate(*derive_key(&primary(&secrets), issuer, id));
-        let key = Secrets::new(vec![key]).expect("one secret is a valid list");
-        match Acceptor::new(&key, exchange.channel()).and_then(|acceptor| acceptor.receive(opening)) {
-            Ok((answer, _)) => exchange.send(&answer).await?,
-            Err(refused) => {
-                exchange.refuse(&refused).await;
-                return Err(refused.into());
-            }
-        }
         let claim = timeout(JOINER_TIMEOUT, exchange.receive(MAX_HELLO)).await.unwrap_or(Err(LinkError::Slow))?;
         let claim = frame::decode(&claim, MAX_HELLO);
         let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
         // Both calls share it, so that the reply leaves before the exchange times out.
         let deadline = Instant::now() + ISSUER_TIMEOUT;
-        let ask = |step| async move {
-            // The issuer counts a claim only once.
-            let call = |remaining| self.node.call::<RedeemToken>(issuer, (id, claim, step), remaining);
-            match repeat::until_answered(deadline, call).await {
-                Ok(confirmed) => confirmed.map_err(JoinReply::Refused),
-                Err(error) => Err(JoinReply::Failed(format!("the token's issuer must confirm each use: {error}"))),
-            }
-        };
+        let ask = |step| self.ask_issuer(token, claim, step, deadline);
         let reply = match ask(Step::Check).await.map(|redemption| grant(secrets, redemption)) {
             Ok(granted @ JoinReply::Granted(_)) => ask(Step::Count).await.err().unwrap_or(granted),
             Ok(refusal) | Err(refusal) => refusal,
@@ -248,6 +247,34 @@ impl Tokens {
         let records = ledger.records().into_iter().map(|(id, record)| (id, record, ledger.ephemeral().contains(&id)));
         self.node.publish_tokens(records.collect()).await?;
         Ok(result)
+    }
+}
+
+/// What a token is for.
+pub(super) enum Purpose {
+    Join,
+    Connect,
+}
+
+/// Authenticates the holder of a token by its key.
+pub(super) async fn authenticate(
+    mut exchange: Exchange,
+    secrets: &[SharedSecret],
+    (issuer, id): (PeerId, TokenId),
+    opening: &[u8],
+) -> Result<(Exchange, Purpose), LinkError> {
+    let accept = |secret: &Secret, purpose| {
+        let key =
+            Secrets::new(vec![Secret::generate(*derive_key(secret, issuer, id))]).expect("one secret is a valid list");
+        Acceptor::new(&key, exchange.channel())?.receive(opening).map(|(answer, _)| (answer, purpose))
+    };
+    let secret = primary(secrets);
+    match accept(&secret, Purpose::Join).or_else(|_| accept(&token_secret(&secret), Purpose::Connect)) {
+        Ok((answer, purpose)) => exchange.send(&answer).await.map(|()| (exchange, purpose)),
+        Err(refused) => {
+            exchange.refuse(&refused).await;
+            Err(refused.into())
+        }
     }
 }
 
@@ -322,7 +349,7 @@ fn describe((issuer, id, record, is_ephemeral): ListedToken) -> TokenReport {
     TokenReport::new(info, is_ephemeral)
 }
 
-fn primary(secrets: &[SharedSecret]) -> Secret {
+pub(super) fn primary(secrets: &[SharedSecret]) -> Secret {
     secrets.first().and_then(|shared| Secret::parse_hex(&shared.secret).ok()).expect("a node has a primary secret")
 }
 
@@ -330,7 +357,7 @@ fn key_id(shared: &SharedSecret) -> Option<KeyId> {
     Secret::parse_hex(&shared.secret).ok().map(|secret| secret.key_id())
 }
 
-fn unix_time() -> u64 {
+pub(super) fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
 }
 

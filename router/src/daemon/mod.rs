@@ -46,7 +46,7 @@ use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
 use crate::cluster_watch::{self, Consumer};
 use crate::config::{BYTES_PER_MBIT, Config, DiagnosticsSettings, Resolved, RingStart, Settings, Takeover};
-use crate::credentials::{Credentials, Rotator, Tokens, load_keychain};
+use crate::credentials::{Credentials, Rotator, Stored, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::datapath::kernel::guard;
@@ -58,6 +58,7 @@ use crate::diagnostics::health;
 use crate::dns::host_resolver;
 use crate::ipam::allocator::{AddressEvent, Allocator, LivenessMarker};
 use crate::log::LogFilter;
+use crate::membership::connected::Connected;
 use crate::node::{self, Ended, FatalError, NodeHandle, Parts};
 use crate::peering::control::{ControlEndpoint, ControlQueue, LinkEvent, QueueSink, Run};
 use crate::policy::PolicyGate;
@@ -143,6 +144,7 @@ fn purge_everything() -> Result<(), StartError> {
 struct Opened {
     host: Host,
     keychain: Keychain,
+    stored: Stored,
     ports: Ports,
     signals: Signals,
 }
@@ -156,6 +158,7 @@ struct Host {
     run: Run,
     identity: Arc<Identity>,
     secrets: Secrets,
+    connected: Connected,
 }
 
 /// The listening sockets.
@@ -171,7 +174,8 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     if let Some(cause) = settings.tcp.proxy_problem {
         tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
     }
-    let Opened { host, keychain, mut ports, signals } = open(config).await?;
+    let Opened { host, keychain, stored, mut ports, signals } = open(config).await?;
+    let connected = host.connected.clone();
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
     let found_tun = Netlink::connect()?.link(TUN_NAME)?.is_some();
@@ -219,7 +223,7 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     ];
     cluster_watch::start(consumers.into_iter().flatten().collect(), Arc::clone(config))?;
     let tokens = Tokens::new(node.clone(), parts.identity.peer_id(), &config.state_dir);
-    let rotator = Rotator::new(Arc::clone(config), node.clone(), parts.control.exchange_dialer(), keychain);
+    let rotator = Rotator::new(Arc::clone(config), node.clone(), parts.control.exchange_dialer(), keychain, stored);
     let credentials = Credentials::start(rotator, tokens, parts.control.accept_exchanges());
     let reload = secrets::reload(Arc::clone(config), signals.hangup, node.clone(), credentials.rotator());
     supervisor::spawn("secret reloader", reload);
@@ -238,7 +242,7 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
             departure::leave(allocator, node).await;
         }
     };
-    let ended = node::event_loop::run(parts, settings, requests, link_events, address_events, stop).await;
+    let ended = node::event_loop::run(parts, settings, connected, requests, link_events, address_events, stop).await;
     drop(bgp);
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
@@ -270,7 +274,7 @@ async fn assemble(
 ) -> Result<Parts, StartError> {
     let config = Arc::clone(&settings.config);
     let mut netlink = Netlink::connect()?;
-    let underlay = Underlay::reader(&config)(&mut netlink)?;
+    let underlay = Underlay::reader(&config)(&mut netlink, &[])?;
     let mtu = config.mtu.unwrap_or_else(|| underlay.pod_mtu());
     let mut ipam = restore(&config, &host)?;
     refuse_overlap(&underlay, &ipam)?;
@@ -280,7 +284,7 @@ async fn assemble(
     ipam.withhold(crate::floating::saved_addresses(&config));
     // Must precede reconciliation: routes may be the only trace of leases that the disk has lost.
     ipam.avoid(held_by_pods(&mut netlink)?.into_keys().collect());
-    let Host { state, liveness, run, identity, secrets, .. } = host;
+    let Host { state, liveness, run, identity, secrets, connected, .. } = host;
     let (control_queue, prefers_aes) = (Arc::new(ControlQueue::default()), prefers_aes());
     let tunnel = TunnelConfig {
         identity: Arc::clone(&identity),
@@ -293,9 +297,11 @@ async fn assemble(
     };
     disk_reserve::replenish(&config.state_dir);
     let perimeter = Perimeter::new(settings, config.state_dir.join("forwarding"));
-    let Carried { tun, socket, estate, sessions } = carrier.carry(&mut netlink, &config).await?;
+    let Carried { tun, socket, estate, mut sessions } = carrier.carry(&mut netlink, &config).await?;
+    sessions.iter_mut().for_each(|sessions| sessions.set_translations(connected.translations()));
     let sink = Box::new(QueueSink(Arc::clone(&control_queue)));
     let tunnel = Tunnel::start_with(settings.datapath, sessions, tunnel, (tun, Arc::clone(&socket)), sink)?;
+    tunnel.set_translations(connected.translations());
     tunnel.set_mirrors(&ProbeAddresses::of(config.range4, config.range6).map(|probe| (probe.pod, probe.mirror)));
     tunnel.set_shared_sources(&settings.migration.migrate_from);
     let (reset_key, listen) = (reset_key(&identity), socket.local_address());
@@ -364,7 +370,9 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
         NodeState::open(&config.state_dir, &mut crate::support::random::fill)
     })?;
     mark_if_new(&state, &config.state_dir)?;
-    let keychain = load_keychain(config, state.identity().peer_id(), &secrets::create_or_read(config)?)?;
+    let stored = Stored::load(config, secrets::create_or_read(config)?)?;
+    let usable = stored.usable(config);
+    let keychain = load_keychain(config, state.identity().peer_id(), &usable.secrets)?;
     let secrets = secrets::apply_revocations(keychain.secrets(), &state)?;
     let api = match left_api {
         Some(api) => api,
@@ -377,8 +385,8 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let resumed = liveness.is_followed_by(state.revision());
     let run = Run::begin(disk_reserve::retry_if_full(&config.state_dir, || state.next_incarnation())?);
     tracing::info!(peer = %identity.peer_id(), incarnation = %run.incarnation, resumed, "loaded this node's identity");
-    let host = Host { state, liveness, resumed, run, identity, secrets };
-    Ok(Opened { host, keychain, ports: Ports { carrier, metrics, api, path }, signals })
+    let host = Host { state, liveness, resumed, run, identity, secrets, connected: usable.connected };
+    Ok(Opened { host, keychain, stored, ports: Ports { carrier, metrics, api, path }, signals })
 }
 
 /// Gives a new installation its defaults. Every release writes to the database when it starts, so an unwritten one is new

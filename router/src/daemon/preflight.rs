@@ -68,7 +68,7 @@ fn state_directory(config: &Config) -> Result<String, StartError> {
 }
 
 fn range(config: &Config) -> Result<String, StartError> {
-    let underlay = Underlay::reader(config)(&mut Netlink::connect()?)?;
+    let underlay = Underlay::reader(config)(&mut Netlink::connect()?, &[])?;
     match underlay.overlaps.first() {
         Some(overlap) => Err(StartError::Overlap(overlap.clone())),
         None => Ok(format!("{} and {} are free here; MTU {}", config.range4, config.range6, underlay.pod_mtu())),

@@ -129,7 +129,7 @@ pub(crate) fn owner_of(
     data: &NameData,
 ) -> Result<Option<NameOwner>, StaticRecordError> {
     let NameData::Address(address) = data else { return Ok(None) };
-    if !mesh.pod_ranges().iter().chain(&mesh.config().other_ranges).any(|range| range.contains(address)) {
+    if !mesh.is_overlay(*address) {
         return Ok(None);
     }
     let local = leases.values().find(|lease| !lease.is_node() && lease.pod.addresses.contains(address));

@@ -103,6 +103,20 @@ impl MeshZone {
     }
 }
 
+/// Drops the addresses that belong to another node. A mesh with an independent ring in the same range publishes such addresses,
+/// and its names would lead to unrelated pods.
+pub(crate) fn drop_colliding(
+    updates: &mut [(PeerId, Option<MemberRecords>)],
+    owner: impl Fn(IpAddr) -> Option<PeerId>,
+) {
+    for (node, records) in updates {
+        let Some(MemberRecords { addresses, pods, .. }) = records else { continue };
+        for addresses in pods.iter_mut().map(|(_, pod)| &mut pod.addresses).chain([addresses]) {
+            addresses.retain(|address| owner(*address).is_none_or(|owner| owner == *node));
+        }
+    }
+}
+
 /// Applies the result of [`MeshZone::take_updates`].
 pub(crate) fn put_records(zone: &mut served::MeshZone, mesh: &Mesh, updates: Vec<(PeerId, Option<MemberRecords>)>) {
     for (node, records) in updates {

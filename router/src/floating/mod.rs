@@ -250,10 +250,7 @@ impl Floating {
 
     fn assign(&mut self, mesh: &Mesh) -> BTreeSet<PeerId> {
         let mut new = self.state.table.assignments(|node| node == mesh.me() || mesh.is_alive(node));
-        let (config, range) = (mesh.config(), IpNet::V4(mesh.config().range4));
-        new.retain(|address, _| {
-            config.other_ranges.iter().chain([&range]).any(|net| net.contains(&IpAddr::V4(*address)))
-        });
+        new.retain(|address, _| mesh.is_overlay(IpAddr::V4(*address)));
         let old = std::mem::replace(&mut self.assignments, new);
         let mut changed = BTreeSet::new();
         for (address, assigned) in old.iter().chain(&self.assignments) {

@@ -7,6 +7,8 @@ use meshwork_gossip::limits::{ENTRY_OVERHEAD, MAX_ORIGIN};
 use meshwork_wire::record::{PodKey, Store, StoreId};
 use serde::{Deserialize, Serialize};
 
+use crate::membership::Importer;
+
 /// The most addresses that the pods of one namespace may declare on one node.
 pub(super) const MAX_DECLARED: usize = 64;
 
@@ -42,6 +44,17 @@ impl Store for FloatingEntries {
     const NAME: &'static str = "floating";
     type Key = Ipv4Addr;
     type Value = Entry;
+}
+
+impl FloatingEntries {
+    /// Rewrites an entry of a connected mesh.
+    pub(crate) fn translate(importer: &Importer<'_>, address: &mut Ipv4Addr, entry: &mut Entry) -> Option<()> {
+        *address = importer.ipv4(*address)?;
+        if let Some(scope) = &mut entry.reserved_for {
+            (scope.range, scope.cluster) = (importer.prefix(scope.range)?, importer.cluster(&scope.cluster));
+        }
+        Some(())
+    }
 }
 
 /// What one node says about one address.

@@ -10,16 +10,24 @@ use meshwork_ipam::{Ownership, Prefixes6};
 use meshwork_wire::PeerId;
 
 use super::allocator::View;
-use crate::config::Config;
+
 use crate::membership::Mesh;
 
-/// The prefixes that are routed to a node. Those of a remote cluster must lie in an `--other-range`.
-pub(crate) fn prefixes_of(config: &Config, view: &View, node: PeerId) -> BTreeSet<IpNet> {
+/// [`prefixes_of`], and the addresses that the node's pods have in another CNI. Those need no kernel route besides their range's.
+pub(crate) fn addresses_of(mesh: &Mesh, view: &View, node: PeerId) -> BTreeSet<IpNet> {
+    let mut prefixes = prefixes_of(mesh, view, node);
+    // After a takeover, the first IPv4 prefix replaces the inherited ones.
+    prefixes.extend(mesh.external_addresses(node).filter(|_| view.abroad.contains_key(&node)).map(IpNet::from));
+    prefixes
+}
+
+/// The prefixes that are routed to a node. Those of a remote cluster must lie in a range that this node accepts.
+pub(crate) fn prefixes_of(mesh: &Mesh, view: &View, node: PeerId) -> BTreeSet<IpNet> {
     let local = view.ownership.get(&node).into_iter().flatten().map(|block| IpNet::V4(*block));
     let remote = view.abroad.get(&node).into_iter().flatten().map(|block| IpNet::V4(*block));
     let others = remote.chain(view.prefixes6.get(&node).map(|prefix| IpNet::V6(*prefix)));
-    let range6 = IpNet::V6(config.range6);
-    let is_routed = |prefix: &IpNet| config.other_ranges.iter().chain([&range6]).any(|range| range.contains(prefix));
+    let range6 = IpNet::V6(mesh.config().range6);
+    let is_routed = |prefix: &IpNet| mesh.other_ranges().chain([range6]).any(|range| range.contains(prefix));
     local.chain(others.filter(is_routed)).collect()
 }
 
@@ -77,7 +85,10 @@ impl Owners {
     pub(crate) fn may_use(&self, mesh: &Mesh, node: PeerId, address: IpAddr) -> bool {
         match self.owner(address) {
             Some(owner) => owner == node,
-            None => mesh.pod_ranges().iter().any(|range| range.contains(&address)),
+            None => {
+                mesh.pod_ranges().iter().any(|range| range.contains(&address))
+                    || mesh.external_addresses(node).any(|own| own == address)
+            }
         }
     }
 

@@ -29,7 +29,7 @@ pub(crate) fn summary(mesh: &Mesh, view: &View, vip_ranges: [IpNet; 2]) -> IpamS
         },
         reason: with_nicknames(mesh, &view.status.reason),
         range: mesh.pod_ranges().to_vec(),
-        reached: mesh.config().other_ranges.iter().copied().chain(vip_ranges).collect(),
+        reached: mesh.other_ranges().chain(vip_ranges).collect(),
         owned: view.status.owned,
         allocated: view.status.allocated,
     }

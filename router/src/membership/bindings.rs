@@ -99,7 +99,7 @@ impl Mesh {
 
     /// Publishes this node's bindings and reads those of its peers. Returns the peers whose admission changed.
     pub(crate) fn update_bindings(&mut self, now: Instant) -> Vec<PeerId> {
-        for cluster in Vec::from_iter(self.trust().secrets().clusters().map(str::to_owned)) {
+        for cluster in Vec::from_iter(self.trust().restricted_clusters().map(str::to_owned)) {
             let (own, gossip) = (self.replica.trust.bindings.own(&cluster), &mut self.replica.gossip);
             if gossip.get::<BoundRanges>(gossip.peer_id(), &cluster).unwrap_or_default() != own
                 && let Err(error) = gossip.put::<BoundRanges>(now, &cluster, &own)
@@ -142,7 +142,7 @@ impl Mesh {
                 "--cluster-range has no effect for cluster {cluster}, which has no --cluster-secret; correct the name"
             )
         });
-        BTreeSet::from_iter(trust.secrets().clusters().filter_map(unconfined).chain(unknown)).into_iter().collect()
+        BTreeSet::from_iter(trust.restricted_clusters().filter_map(unconfined).chain(unknown)).into_iter().collect()
     }
 
     /// Explains why a peer refuses this node, if that peer has bound this cluster to other ranges.
@@ -163,7 +163,7 @@ impl Mesh {
     }
 
     fn without_own_binding(&self) -> impl Iterator<Item = &str> {
-        self.trust().secrets().clusters().filter(|cluster| self.trust().bindings.own(cluster).is_empty())
+        self.trust().restricted_clusters().filter(|cluster| self.trust().bindings.own(cluster).is_empty())
     }
 
     /// The range of all known members of a restricted cluster. One that is spread over several keeps working unbound.

@@ -62,13 +62,13 @@ pub(crate) fn pending_removals(mesh: &Mesh, cluster: &str, mut peers: Vec<PeerId
 pub(crate) fn list(mesh: &Mesh) -> Clusters {
     let own = ClusterMember { peer: mesh.peer_name(mesh.me()), state: PeerState::Alive };
     let mut clusters = BTreeMap::from([(mesh.config().cluster.as_str(), vec![own])]);
-    for member in mesh.gossip().members() {
+    for member in mesh.gossip().members().filter(|member| !mesh.is_unrelated(member.id)) {
         if let Some((nickname, cluster)) = mesh.claimed_names(member.id) {
             let peer = PeerName { id: member.id, nickname: nickname.to_owned() };
             clusters.entry(cluster).or_default().push(ClusterMember { peer, state: mesh.state_of(&member) });
         }
     }
-    for cluster in mesh.trust().clusters() {
+    for cluster in mesh.trust().clusters().chain(mesh.connected().terms().map(|terms| &*terms.remote.name)) {
         clusters.entry(cluster).or_default();
     }
     let clusters = clusters.into_iter().map(|(name, members)| cluster(mesh, name, members));
@@ -79,7 +79,13 @@ fn cluster(mesh: &Mesh, name: &str, members: Vec<ClusterMember>) -> Cluster {
     let (trust, is_self) = (mesh.trust(), name == mesh.config().cluster);
     let ids = || members.iter().map(|member| member.peer.id);
     let records = ids().filter_map(|peer| mesh.record(peer));
-    let ranges: BTreeSet<IpNet> = records.flat_map(|record| record.ranges.of_each_family()).collect();
+    let terms = mesh
+        .connected()
+        .terms()
+        .find(|terms| terms.remote.name == name)
+        .or_else(|| ids().find_map(|peer| trust.terms_of(peer)));
+    let agreed = terms.iter().flat_map(|terms| terms.remote.visible_ranges());
+    let ranges: BTreeSet<IpNet> = records.flat_map(|record| record.ranges.of_each_family()).chain(agreed).collect();
     let mut services: BTreeSet<IpNet> = ids().flat_map(|peer| mesh.service_ranges_of(peer)).collect();
     services.extend(mesh.config().service_ranges.iter().filter(|_| is_self));
     Cluster {
@@ -90,7 +96,7 @@ fn cluster(mesh: &Mesh, name: &str, members: Vec<ClusterMember>) -> Cluster {
             true => ClusterState::Alive,
             false => ClusterState::Silent,
         },
-        secret: match trust.has_secret_for(name) {
+        secret: match trust.has_secret_for(name) || terms.is_some() {
             _ if is_self || ids().any(|peer| trust.has_mesh_secret(peer)) => ClusterSecret::Mesh,
             true => ClusterSecret::Own,
             false => ClusterSecret::None,

@@ -23,7 +23,9 @@ const MAX_CONFLICTS: usize = 4;
 /// All faults. `host` holds this node's underlay addresses.
 pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
     let mut faults = Vec::from_iter(mesh.range_refusal().into_iter().chain(pods_in_service_range(mesh)));
-    let conflicts = mesh.reachable().filter_map(|(peer, record)| range_conflict(mesh, host, peer, record));
+    // A connection's plan has avoided these conflicts, with aliases where necessary.
+    let own_mesh = mesh.reachable().filter(|(peer, _)| mesh.trust().connection_of(*peer).is_none());
+    let conflicts = own_mesh.filter_map(|(peer, record)| range_conflict(mesh, host, peer, record));
     faults.extend(conflicts.take(MAX_CONFLICTS));
     faults.extend(target_in_pod_range(mesh));
     faults.extend(unreadable_record(now, mesh));
@@ -153,7 +155,7 @@ fn unreadable_record(now: Instant, mesh: &Mesh) -> Option<Fault> {
 /// A remote cluster's range is routed only if the operator lists it in `--other-range`. The route hides every other use
 /// of the range, and a peer must not be able to cause that.
 fn unrouted_range(mesh: &Mesh) -> Option<Fault> {
-    let known = [&mesh.pod_ranges()[..], &mesh.config().service_ranges, &mesh.config().other_ranges].concat();
+    let known = [&mesh.pod_ranges()[..], &mesh.config().service_ranges, &Vec::from_iter(mesh.other_ranges())].concat();
     mesh.reachable().find_map(|(peer, record)| {
         let range =
             record.ranges.of_each_family().into_iter().find(|range| first_overlap(&[*range], &known).is_none())?;
@@ -179,7 +181,7 @@ fn duplicate_cluster_name(mesh: &Mesh) -> Option<Fault> {
 
 fn missing_secret(mesh: &Mesh) -> Option<Fault> {
     let peers = mesh.trust().without_secret().filter(|peer| mesh.is_alive(*peer) && !mesh.removals().contains(*peer));
-    let mut names = peers.filter_map(|peer| mesh.claimed_names(peer));
+    let mut names = peers.filter(|peer| !mesh.is_unrelated(*peer)).filter_map(|peer| mesh.claimed_names(peer));
     let (nickname, cluster) = names.find(|(_, cluster)| !mesh.trust().is_revoked(cluster))?;
     let cause =
         format!("cannot exchange traffic with {nickname} in cluster {cluster}: the nodes have no secret in common");

@@ -12,8 +12,10 @@ use meshwork_identity::authenticator::{Membership, verify_member};
 use meshwork_identity::{PublicKey, Secret, Secrets};
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, Authenticator};
+use meshwork_wire::record::Peers;
 use tokio::sync::Notify;
 
+use super::connected::Connected;
 use super::{Mesh, OwnedStore, StoreWriter};
 
 pub(crate) struct StatusPublisher;
@@ -27,6 +29,7 @@ pub(crate) struct KeyringUpdate {
     pub(crate) secrets: Secrets,
     pub(crate) enrollment: Enrollment,
     pub(crate) statuses: Vec<SecretStatus>,
+    pub(crate) connected: Connected,
 }
 
 pub(crate) fn publish(now: Instant, mesh: &mut StoreWriter<'_, StatusPublisher>, statuses: Vec<SecretStatus>) {
@@ -113,7 +116,10 @@ impl PeerView {
             peers.push(Peer { id, state, statuses: gossip.get::<SecretStatuses>(id, &()) });
             endpoints.extend(mesh.record(id).map(|record| (id, record.endpoints.clone())));
             let shown = gossip.get::<Affiliations>(id, &()).unwrap_or_default().vouchers;
-            evidence.insert(id, Evidence { key: member.public_key, cluster: cluster.to_owned(), shown });
+            // A connected mesh has another name here than the one that it authenticates.
+            let published = mesh.trust().connection_of(id).and_then(|_| gossip.get::<Peers>(id, &()));
+            let cluster = published.map_or_else(|| cluster.to_owned(), |record| record.cluster);
+            evidence.insert(id, Evidence { key: member.public_key, cluster, shown });
         }
         for id in remembered {
             peers.push(Peer { id: *id, state: unless_removed(*id, Presence::Remembered), statuses: None });

@@ -4,7 +4,9 @@
 
 pub(crate) mod bindings;
 pub(crate) mod clusters;
+pub(crate) mod connected;
 pub(crate) mod faults;
+mod import;
 pub(crate) mod keyrings;
 pub(crate) mod names;
 mod removals;
@@ -34,6 +36,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, RevocationRecord};
 use meshwork_wire::record::{PeerRecord, Peers};
 
+pub(crate) use self::import::Importer;
 use self::removals::Removals;
 pub(crate) use self::replica::{Access, Confinement, Guarded, Replica};
 pub(crate) use self::trust::Trust;
@@ -63,7 +66,7 @@ impl Mesh {
     pub(crate) fn new(now: Instant, config: Arc<Config>, mut gossip: Gossip, trust: Trust, events: EventLog) -> Self {
         gossip.enable_extensions(now).expect("a new map has room for its first entry");
         let (unnamed, records, remembered, removals) = Default::default();
-        let replica = Replica { config, gossip, records, remembered, trust };
+        let replica = Replica { config, gossip, records, remembered, trust, external: BTreeMap::new() };
         Self { replica, events, unnamed, removals, has_synced: false }
     }
 
@@ -95,7 +98,9 @@ impl Mesh {
         };
         let before = admission(&self.replica);
         let record = self.replica.gossip.get::<Peers>(peer, &());
-        let was_member = self.replica.records.contains_key(&peer) || self.replica.remembered.contains_key(&peer);
+        let range = self.record(peer).map(|it| it.ranges.v4).or(self.remembered().get(&peer).map(|it| it.range4));
+        // The record of a connected mesh's former node must not be read without translation.
+        let was_member = range.is_some_and(|range| range == self.config().range4 || !self.connected().was_ever_used());
         if record.is_some() {
             self.replica.remembered.remove(&peer);
         } else if peer != self.me() && self.replica.gossip.latest(peer).is_some() {
@@ -110,6 +115,10 @@ impl Mesh {
             Some(mut record) => {
                 record.endpoints.truncate(MAX_ENDPOINTS);
                 record.endpoints.retain(|endpoint| !meshwork_tunnel::is_stream_address(*endpoint));
+                if let Some(importer) = self.replica.importer(peer) {
+                    importer.record(&mut record);
+                    record.endpoints.retain(|endpoint| !self.is_overlay(endpoint.ip()));
+                }
                 record.clear.addresses.truncate(MAX_ENDPOINTS);
                 record.clear.trusted.truncate(MAX_TRUSTED_SUBNETS);
                 if self.replica.trust.confined_to(peer).is_some() {

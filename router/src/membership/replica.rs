@@ -1,6 +1,7 @@
 //! The gossip replica together with the standing of its writers. Peers' entries can be read only through their store's rule.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::cluster::Affiliations;
 use meshwork_wire::record::{PeerRecord, Store};
 
-use super::Trust;
+use super::{Importer, Trust};
 use crate::config::Config;
 
 /// Which peers may write a store, send a message or call a method. Each level is narrower than [`Self::Known`].
@@ -38,6 +39,9 @@ pub(crate) trait Guarded: Store {
 
     /// Whether a restricted cluster may write this entry.
     fn is_within(writer: &Confinement<'_>, key: &Self::Key, value: &Self::Value) -> bool;
+
+    /// Rewrites an entry of a connected mesh, or returns `None` to ignore it.
+    fn import(importer: &Importer<'_>, key: &mut Self::Key, value: &mut Self::Value) -> Option<()>;
 }
 
 /// The addresses and peers about which the holder of a cluster secret may write.
@@ -71,8 +75,10 @@ impl Confinement<'_> {
     }
 
     /// Whether an address is the cluster's, or outside the mesh.
-    pub(crate) fn may_name(&self, address: std::net::IpAddr) -> bool {
-        self.owns(address) || !self.replica.config.overlay_ranges().iter().any(|range| range.contains(&address))
+    pub(crate) fn may_name(&self, address: IpAddr) -> bool {
+        let mut external =
+            self.replica.trust.terms_of(self.writer).into_iter().flat_map(|it| &it.remote.external_ranges);
+        self.owns(address) || external.any(|range| range.contains(&address)) || !self.replica.is_overlay(address)
     }
 
     /// Whether a peer is in the cluster and has nothing but its secret.
@@ -80,6 +86,7 @@ impl Confinement<'_> {
         let Replica { records, remembered, trust, .. } = self.replica;
         let is_own = |cluster: &String| *cluster == self.record.cluster;
         match records.get(&peer) {
+            Some(_) if let Some(id) = trust.connection_of(self.writer) => trust.connection_of(peer) == Some(id),
             Some(record) => is_own(&record.cluster) && !trust.has_mesh_secret(peer),
             None => remembered.get(&peer).is_some_and(|known| is_own(&known.cluster)) && !trust.is_mesh_entitled(peer),
         }
@@ -95,19 +102,38 @@ pub(crate) struct Replica {
     /// Peers that are known only from disk, because gossip has had no record of them since startup.
     pub(super) remembered: BTreeMap<PeerId, KnownPeer>,
     pub(super) trust: Trust,
+    /// See [`Importer::external`].
+    pub(super) external: BTreeMap<PeerId, BTreeMap<IpAddr, IpAddr>>,
 }
 
 impl Replica {
     pub(crate) fn get<S: Guarded>(&self, origin: PeerId, key: &S::Key) -> Option<S::Value> {
-        self.gossip.get::<S>(origin, key).filter(|value| self.permits::<S>(origin, key, value))
+        Some(self.admit::<S>(origin, key.clone(), self.gossip.get::<S>(origin, key)?)?.1)
     }
 
     pub(crate) fn entries_of<S: Guarded>(&self, origin: PeerId) -> impl Iterator<Item = (S::Key, S::Value)> {
-        self.gossip.entries_of::<S>(origin).filter(move |(key, value)| self.permits::<S>(origin, key, value))
+        self.gossip.entries_of::<S>(origin).filter_map(move |(key, value)| self.admit::<S>(origin, key, value))
     }
 
     pub(crate) fn entries<S: Guarded>(&self) -> impl Iterator<Item = (PeerId, S::Key, S::Value)> {
-        self.gossip.entries::<S>().filter(|(origin, key, value)| self.permits::<S>(*origin, key, value))
+        self.gossip.entries::<S>().filter_map(|(origin, key, value)| {
+            self.admit::<S>(origin, key, value).map(|(key, value)| (origin, key, value))
+        })
+    }
+
+    fn admit<S: Guarded>(&self, origin: PeerId, mut key: S::Key, mut value: S::Value) -> Option<(S::Key, S::Value)> {
+        if let Some(importer) = self.importer(origin) {
+            S::import(&importer, &mut key, &mut value)?;
+        }
+        self.permits::<S>(origin, &key, &value).then_some((key, value))
+    }
+
+    pub(super) fn importer(&self, writer: PeerId) -> Option<Importer<'_>> {
+        Some(Importer { terms: self.trust.terms_of(writer)?, writer, external: self.external.get(&writer) })
+    }
+
+    pub(super) fn is_overlay(&self, address: IpAddr) -> bool {
+        self.config.overlay_ranges().iter().chain(&self.trust.connected.ranges).any(|range| range.contains(&address))
     }
 
     pub(super) fn permits<S: Guarded>(&self, origin: PeerId, key: &S::Key, value: &S::Value) -> bool {

@@ -28,7 +28,8 @@ pub(crate) fn peers(now: Instant, mesh: &Mesh, own: PeerRecord, started: Instant
         cluster_uid: mesh.config().cluster_uid.clone(),
         refused: String::new(),
     };
-    let others = mesh.gossip().members().filter(|member| !mesh.remembered().contains_key(&member.id)).map(|member| {
+    let is_listed = |id| !mesh.remembered().contains_key(&id) && !mesh.is_unrelated(id);
+    let others = mesh.gossip().members().filter(|member| is_listed(member.id)).map(|member| {
         let (record, (nickname, cluster)) = (mesh.record(member.id), mesh.claimed_names(member.id).unwrap_or_default());
         Peer {
             id: member.id,
@@ -71,7 +72,8 @@ pub(crate) fn peers(now: Instant, mesh: &Mesh, own: PeerRecord, started: Instant
 
 pub(crate) fn links(mesh: &Mesh) -> MeshLinks {
     let mut links = BTreeMap::<[PeerId; 2], Option<u32>>::new();
-    for (from, to, record) in mesh.gossip().entries::<Links>() {
+    let all = mesh.gossip().entries::<Links>();
+    for (from, to, record) in all.filter(|(from, to, _)| !mesh.is_unrelated(*from) && !mesh.is_unrelated(*to)) {
         let time = links.entry([from.min(to), from.max(to)]).or_default();
         *time = time.or(record.rtt_us);
     }

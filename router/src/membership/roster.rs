@@ -46,6 +46,10 @@ impl Roster {
         self.unsaved.extend(changed.then_some(id));
     }
 
+    pub(crate) fn forget(&mut self, id: PeerId) {
+        self.unsaved.extend(self.peers.remove(&id).map(|_| id));
+    }
+
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         (!self.unsaved.is_empty() || self.writing.is_some()).then_some(self.next_save)
     }

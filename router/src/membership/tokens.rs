@@ -61,7 +61,11 @@ fn with_unknown_secret(mesh: &Mesh, cluster: &str) -> Option<PeerId> {
     if trust.has_secret_for(cluster) || mesh.config().cluster == cluster {
         return None;
     }
-    let peers = mesh.gossip().members().map(|member| member.id);
+    let peers = mesh
+        .gossip()
+        .members()
+        .map(|member| member.id)
+        .filter(|peer| !mesh.is_unrelated(*peer) && trust.connection_of(*peer).is_none());
     peers.filter(|peer| mesh.claimed_names(*peer).is_some_and(|(_, claimed)| claimed == cluster)).find(|peer| {
         !trust.has_mesh_secret(*peer) && !trust.is_revoked_identity(*peer) && !mesh.removals().contains(*peer)
     })

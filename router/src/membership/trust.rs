@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use ipnet::IpNet;
+use meshwork_api::connection::Terms;
 use meshwork_api::event::EventKind;
 use meshwork_credentials::keychain::{Enrollment, Entitlement};
 use meshwork_gossip::Gossip;
@@ -24,6 +25,7 @@ use meshwork_wire::cluster::{AffiliationRecord, Affiliations, RevocationRecord, 
 use meshwork_wire::record::PeerRecord;
 
 use super::bindings::Bindings;
+use super::connected::{Announcements, Connected, SideId, is_scope, proved_keys};
 use super::names::label;
 use crate::config::Config;
 use crate::observe::log::EventLog;
@@ -39,6 +41,9 @@ const REVISION_STRIDE: u64 = 1 << 32;
 pub(crate) struct Trust {
     secrets: Secrets,
     pub(super) bindings: Bindings,
+    pub(super) connected: Connected,
+    /// The admitted nodes of connected meshes.
+    connections: BTreeMap<PeerId, SideId>,
     revocations: BTreeMap<String, RevocationRecord>,
     /// Peers that prove no secret for the cluster that they claim. Their entries are ignored.
     refused: BTreeMap<PeerId, Refusal>,
@@ -104,6 +109,8 @@ impl Trust {
         Self {
             secrets,
             bindings: Bindings::default(),
+            connected: Connected::default(),
+            connections: BTreeMap::new(),
             revocations,
             refused,
             without_record,
@@ -222,9 +229,23 @@ impl Trust {
         self.secrets.clusters().any(|known| known == cluster)
     }
 
+    /// The names in `--cluster-secret`.
+    pub(super) fn restricted_clusters(&self) -> impl Iterator<Item = &str> {
+        self.secrets.clusters().filter(|name| !is_scope(name))
+    }
+
+    pub(crate) fn connection_of(&self, peer: PeerId) -> Option<SideId> {
+        self.connections.get(&peer).copied()
+    }
+
+    pub(super) fn terms_of(&self, peer: PeerId) -> Option<&Terms> {
+        let id = self.connection_of(peer)?;
+        self.connected.active.iter().find(|(known, _)| *known == id).map(|(_, terms)| terms)
+    }
+
     /// Clusters with a secret or a revocation record.
     pub(super) fn clusters(&self) -> impl Iterator<Item = &str> {
-        self.secrets.clusters().chain(self.revocations.keys().map(String::as_str))
+        self.restricted_clusters().chain(self.revocations.keys().map(String::as_str))
     }
 
     pub(super) fn refusals(&self) -> impl Iterator<Item = (&PeerId, &Refusal)> {
@@ -287,6 +308,7 @@ impl Trust {
     fn reset_standing(&mut self, peer: PeerId) -> Option<Refusal> {
         self.without_record.remove(&peer);
         self.cluster_keys.remove(&peer);
+        self.connections.remove(&peer);
         self.revoked_peers.remove(&peer);
         self.refused.remove(&peer)
     }
@@ -301,7 +323,16 @@ impl Trust {
         was_member: bool,
     ) -> bool {
         let before = self.reset_standing(peer);
-        let standing = self.standing(gossip, peer, &record.cluster);
+        let standing = match self.standing(gossip, peer, &record.cluster) {
+            Membership::CutOff if self.is_of_other_mesh(gossip, peer) => Membership::Stranger,
+            Membership::Stranger if let Some((id, keys)) = self.prove_connection(gossip, peer, &record.cluster) => {
+                self.confined_to.insert(peer, id.scope());
+                self.cluster_keys.insert(peer, keys);
+                self.connections.insert(peer, id);
+                return true;
+            }
+            standing => standing,
+        };
         let is_restricted = match &standing {
             Membership::Member(keys) => !keys.is_empty() && keys.iter().all(|key| self.secrets.limit(*key).is_some()),
             Membership::CutOff => true,
@@ -325,13 +356,15 @@ impl Trust {
             }
             Membership::CutOff if forbidden_range.is_none() => drop(self.revoked_peers.insert(peer)),
             // The peer missed a secret rotation or was excluded by it. Its blocks can still be taken over.
-            Membership::Stranger if was_member && self.secrets.clusters().next().is_none() => {
+            Membership::Stranger if was_member && self.restricted_clusters().next().is_none() => {
                 self.revoked_peers.insert(peer);
             }
             standing => {
                 let (nickname, cluster) = (record.nickname.clone(), record.cluster.clone());
                 let refusal = Refusal { nickname, cluster, standing, forbidden_range };
-                if before.is_none_or(|before| before.standing != refusal.standing) {
+                // Connected meshes relay the nodes of their other connections.
+                let is_expected = self.connected.was_ever_used() && !refusal.is_misconfigured();
+                if !is_expected && before.is_none_or(|before| before.standing != refusal.standing) {
                     let (name, reason) = (label(peer, &record.nickname), refusal.reason());
                     tracing::warn!(peer = name, reason, "peer refused");
                     events.record(EventKind::MemberRefused { peer }, &name, &reason);
@@ -343,11 +376,37 @@ impl Trust {
         true
     }
 
+    /// The connections of which a peer claims to be on the other side.
+    fn claimed_connections(&self, gossip: &Gossip, peer: PeerId) -> impl Iterator<Item = SideId> {
+        let announced = gossip.get::<Announcements>(peer, &()).unwrap_or_default().active;
+        let own = self.connected.active.iter().map(|(id, _)| id).chain(&self.connected.removed);
+        own.copied().filter(move |id| announced.contains(&id.opposite()))
+    }
+
+    fn is_of_other_mesh(&self, gossip: &Gossip, peer: PeerId) -> bool {
+        self.connected.revoked.contains(&peer)
+            || self.confined_to(peer).is_some_and(is_scope)
+            || self.claimed_connections(gossip, peer).next().is_some()
+    }
+
+    fn prove_connection(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Option<(SideId, Vec<KeyId>)> {
+        let (key, shown) = (gossip.member(peer)?.public_key, gossip.get::<Affiliations>(peer, &())?.vouchers);
+        self.claimed_connections(gossip, peer).find_map(|id| {
+            let mut keys = proved_keys(&self.secrets, id, (&key, cluster, &shown));
+            let entitled = self.entitlement(peer).filter(|own| keys.is_empty() && own.cluster == Some(id.scope()));
+            keys.extend(entitled.map(|own| own.key_id));
+            (!keys.is_empty()).then_some((id, keys))
+        })
+    }
+
     /// A member that has missed a rotation stays a member, so that it is still dialled and keeps its addresses. It can open no link or
     /// session until it has caught up.
     fn standing(&self, gossip: &Gossip, peer: PeerId, cluster: &str) -> Membership {
         if self.is_revoked_identity(peer) {
             return Membership::CutOff;
+        }
+        if is_scope(cluster) {
+            return Membership::Stranger;
         }
         let entitled = self.entitlement(peer).filter(|own| own.cluster.as_ref().is_none_or(|limit| limit == cluster));
         let entitled = entitled.map(|own| own.key_id);
@@ -364,7 +423,10 @@ impl Trust {
         let Some(member) = gossip.member(peer) else { return Membership::Member(Vec::new()) };
         match gossip.get::<Affiliations>(peer, &()) {
             Some(affiliation) => {
-                authenticator::verify_member(&self.secrets, &member.public_key, cluster, &affiliation.vouchers)
+                match authenticator::verify_member(&self.secrets, &member.public_key, cluster, &affiliation.vouchers) {
+                    Membership::OfAnother(name) if is_scope(&name) => Membership::Stranger,
+                    standing => standing,
+                }
             }
             None => Membership::Stranger,
         }

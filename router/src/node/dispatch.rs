@@ -31,6 +31,7 @@ use crate::ipam::pods::Controllers;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::membership::bindings::BoundRanges;
+use crate::membership::connected::Announcements;
 use crate::membership::keyrings::{self, KeyringUpdate};
 use crate::paths::native::{self, NativeRecords};
 use crate::paths::probe_socket::Frame;
@@ -125,7 +126,8 @@ impl Node {
             self.admission_changed(now, origin);
         }
         match store {
-            Peers::ID | Affiliations::ID => {
+            Peers::ID | Affiliations::ID | Announcements::ID => {
+                self.connections.peer_changed(&self.mesh, origin);
                 if self.mesh.reload_record(origin) {
                     self.admission_changed(now, origin);
                 }
@@ -160,6 +162,9 @@ impl Node {
                 self.addresses.feed.member_changed(origin);
             }
             Pods::ID => {
+                if self.mesh.reload_external(origin) {
+                    self.presence_changed(now, origin);
+                }
                 self.pods_changed(origin);
                 self.dirty.paths |= !self.paths.claimed.doubtful(origin).is_empty();
                 self.addresses.quarantine.check_peer(&self.mesh, &self.io.allocator.view(), origin);
@@ -202,6 +207,8 @@ impl Node {
 
     /// Everything that a peer published starts or stops counting.
     fn presence_changed(&mut self, now: Instant, peer: PeerId) {
+        self.mesh.reload_external(peer);
+        self.connections.peer_changed(&self.mesh, peer);
         self.registry.exports_changed(now, &self.mesh, peer);
         self.subscriptions.peer_changed(&self.mesh, peer);
         self.record_changed(now, peer);
@@ -263,6 +270,13 @@ impl Node {
     }
 
     pub(super) fn apply_keyrings(&mut self, now: Instant, update: KeyringUpdate) {
+        if update.connected != *self.mesh.connected() {
+            self.io.tunnel.set_translations(update.connected.translations());
+            self.mesh.set_connected(now, update.connected).into_iter().for_each(|peer| self.roster.forget(peer));
+            self.connections.changed(now);
+            // The new ranges must be guarded before any name leads into them.
+            (self.dirty.overlay, self.pacing.is_urgent) = (true, true);
+        }
         let revoked = self.mesh.set_enrollment(update.enrollment);
         self.apply_secrets(now, update.secrets);
         revoked.into_iter().for_each(|peer| self.admission_changed(now, peer));
@@ -357,7 +371,7 @@ impl Node {
         // The own address follows the first block, and one firewall update serves both.
         self.dirty.overlay |= owners.contains(&self.mesh.me()) && !self.addresses.own.addresses().is_empty();
         for node in owners {
-            self.notify_policy(node);
+            self.pods_changed(node);
             self.registry.node_changed(now, node);
         }
         if own_changed || !leases.is_empty() {
@@ -371,6 +385,7 @@ impl Node {
         if !leases.is_empty() {
             self.pods_changed(self.mesh.me());
             self.labels.pods_changed();
+            self.update_add_on(now);
         }
         for name in leases {
             self.dirty.overlay |= self.pods.lease_changed(&name, &view.leases);
@@ -394,7 +409,7 @@ impl Node {
 
     /// The pod addresses that are delivered on this node.
     pub(super) fn local_prefixes(&self, view: &View) -> BTreeSet<IpNet> {
-        self.floating.adjust_local(self.mesh.me(), prefixes_of(self.mesh.config(), view, self.mesh.me()))
+        self.floating.adjust_local(self.mesh.me(), prefixes_of(&self.mesh, view, self.mesh.me()))
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, wake: Instant) {
@@ -438,9 +453,9 @@ impl Node {
         if self.paths.endpoints.is_due(now) {
             self.update_endpoints(now);
         }
-        let (config, view) = (self.mesh.config(), self.io.allocator.view());
+        let view = self.io.allocator.view();
         let paths = (&self.paths.monitor, &self.paths.native);
-        if let Some(test) = self.paths.self_test.poll(now, config, &view, self.addresses.own.addresses(), paths) {
+        if let Some(test) = self.paths.self_test.poll(now, &self.mesh, &view, self.addresses.own.addresses(), paths) {
             let results = self.io.self_tests.clone();
             tokio::task::spawn_blocking(move || results.blocking_send(test()).is_ok());
         }
@@ -492,7 +507,7 @@ impl Node {
 
     pub(super) fn handle_host_reading(&mut self, reading: Reading) {
         self.dirty.paths |= self.paths.native.reread_underlay(self.mesh.config(), &mut self.io.netlink);
-        self.dirty.paths |= self.subnets.have_networks_changed(self.mesh.config());
+        self.dirty.paths |= self.subnets.have_networks_changed(&self.mesh);
         match self.io.host_reader.end(reading).map(|underlay| self.host.update(&self.mesh, underlay)) {
             Ok(true) => {
                 self.dns_addresses_changed();
@@ -506,7 +521,8 @@ impl Node {
 
     pub(super) fn dns_addresses_changed(&mut self) {
         if let Some(dns) = &self.io.dns {
-            dns.allow(self.host.addresses());
+            let pods = self.add_on.iter().flat_map(|add_on| add_on.addresses());
+            dns.allow(&Vec::from_iter(self.host.addresses().iter().copied().chain(pods)));
         }
         self.dirty.overlay = true;
     }

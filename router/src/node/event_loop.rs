@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, watch};
 use super::{Ended, FatalError, Node, Parts, Requests};
 use crate::config::Resolved;
 use crate::ipam::allocator::AddressEvent;
+use crate::membership::connected::Connected;
 use crate::peering::control::LinkEvent;
 
 /// Link events are batched for this long. A burst then costs one reconciliation, and expensive frames starve nothing.
@@ -18,13 +19,14 @@ const MAX_BATCH: Duration = Duration::from_millis(5);
 pub(crate) async fn run(
     parts: Parts,
     settings: &Resolved,
+    connected: Connected,
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
-    let (mut node, mut inputs) = Node::new(parts, settings, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, settings, connected, Instant::now());
     node.rpc.set_diagnostics(settings.diagnostics.resolve(&node.mesh.config().state_dir));
     let kernel = Arc::clone(&node.io.kernel);
     let fallback_changed = node.fallback.changed();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
+use meshwork_api::connection::Profile;
 use meshwork_api::docker::DockerStatus;
 use meshwork_api::event::{Event, PodChange};
 use meshwork_api::health::ProbeReport;
@@ -24,6 +25,7 @@ use meshwork_state::ExportedService;
 use meshwork_sys::multicast::MulticastSocket;
 use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, ProbeSample, SeekRelays, Verdicts};
 use meshwork_wire::PeerId;
+use meshwork_wire::labels::LabelRecord;
 use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -37,6 +39,7 @@ use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::ipam::owners::{OwnPrefixes, prefixes_of};
 use crate::ipam::pods::QuotaFull;
+use crate::membership::connected::Announcement;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
@@ -167,8 +170,7 @@ impl NodeHandle {
         fn bgp() -> Arc<model::Bgp> = Arc::clone(&node.health.bgp);
         fn knows_own_prefixes() -> bool = node.io.kernel.health().usable && node.has_synced_pods();
         fn own_prefixes() -> OwnPrefixes = own_prefixes(node);
-        fn is_in_pod_range(address: IpAddr) -> bool =
-            node.mesh.config().overlay_ranges().iter().any(|range| range.contains(&address));
+        fn is_in_pod_range(address: IpAddr) -> bool = node.mesh.is_overlay(address);
         fn floating_addresses() -> model::FloatingAddresses =
             node.floating.report(Context::new(&node.mesh, &node.addresses.owners, &node.io.allocator.view()));
         fn check_room(key: PodKey, size: usize) -> Result<(), QuotaFull> = node.addresses.pods.check_room(&key, size);
@@ -242,6 +244,12 @@ impl NodeHandle {
         fn changed_keyring_peers() -> PeerView = node.io.keyring_peers_changed.take(&node.mesh);
         fn apply_keyrings(update: KeyringUpdate) -> () = node.apply_keyrings(Instant::now(), update);
         fn revoked_by(peer: PeerId) -> () = node.mesh.set_revoked_by(peer);
+        fn profile(host_networks: Vec<IpNet>) -> Profile = node.connections.profile(&node.mesh, host_networks);
+        fn watch_announcements() -> Arc<Notify> = node.connections.watch_announcements();
+        fn announcements() -> Vec<(PeerId, bool, Announcement)> = crate::connections::announcements(&node.mesh);
+        fn is_add_on() -> bool = node.add_on.is_some();
+        fn report_external(labels: BTreeMap<PodKey, LabelRecord>, failure: Option<String>) -> () =
+            node.report_external(labels, failure);
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
         fn publish_tokens(records: Vec<(TokenId, TokenRecord, bool)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);
@@ -308,7 +316,7 @@ impl NodeHandle {
 
 fn own_prefixes(node: &Node) -> OwnPrefixes {
     let (me, view, is_draining) = (node.mesh.me(), node.io.allocator.view(), node.addresses.own.is_draining());
-    let mut blocks = IpNet::aggregate(&Vec::from_iter(prefixes_of(node.mesh.config(), &view, me)));
+    let mut blocks = IpNet::aggregate(&Vec::from_iter(prefixes_of(&node.mesh, &view, me)));
     // The IPv6 prefix is never transferred.
     blocks.retain(|block| block.addr().is_ipv4() || !is_draining || !view.leases.values().all(Lease::is_node));
     OwnPrefixes { prefixes: node.floating.holders().apply(me, blocks.into_iter().collect()), is_draining }

@@ -42,8 +42,10 @@ use self::batching::Pacing;
 pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_finder};
 use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
+use crate::add_on::AddOn;
 pub use crate::compat::node::*;
 use crate::config::{ExemptPort, Resolved};
+use crate::connections::Connections;
 use crate::datapath::host::Host;
 use crate::datapath::host_reader::HostReader;
 use crate::datapath::kernel::subnet_traffic::MeshPorts;
@@ -60,6 +62,7 @@ pub use crate::ipam::holders::{Holder, KnownHolders, describe_lease};
 pub use crate::ipam::own_address::lease_own_address;
 use crate::ipam::report::RingEvents;
 pub use crate::membership::clusters::ClusterError;
+use crate::membership::connected::Connected;
 pub use crate::membership::names::NameError;
 use crate::membership::roster::Roster;
 use crate::membership::{Mesh, Trust};
@@ -97,6 +100,7 @@ pub struct Node {
     mesh: Mesh,
     roster: Roster,
     peering: Peering,
+    connections: Connections,
     fallback: Fallback,
     rollback: RollbackDetector,
     rpc: Rpc,
@@ -109,6 +113,7 @@ pub struct Node {
     subnets: Subnets,
     floating: Floating,
     pods: LocalPods,
+    add_on: Option<AddOn>,
     paths: Paths,
 
     zone: MeshZone,
@@ -147,7 +152,7 @@ struct Dirty {
 }
 
 impl Node {
-    fn new(parts: Parts, settings: &Resolved, now: Instant) -> (Self, Inputs) {
+    fn new(parts: Parts, settings: &Resolved, connected: Connected, now: Instant) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -158,6 +163,9 @@ impl Node {
         let mut mesh = Mesh::new(now, Arc::clone(&config), gossip, trust, events.clone());
         mesh.confine_clusters(settings.cluster_ranges.clone(), restored.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
+        mesh.set_connected(now, connected);
+        let connections = Connections::new(now, settings);
+        let connected_ranges = connections.watch_ranges();
 
         let pods = LocalPods::new(&view.leases, &existing_links(&mut netlink));
         let ((frame_sender, frames), (self_test_sender, self_tests)) =
@@ -174,7 +182,8 @@ impl Node {
         let (host_reader, readings) = HostReader::new(now, move || {
             let mut netlink = Netlink::connect()?;
             networks.refresh(&mut netlink)?;
-            read_underlay(&mut netlink)
+            let connected = connected_ranges.borrow().clone();
+            read_underlay(&mut netlink, &connected)
         });
 
         let mut exempt_ports = settings.node_encryption.exempt_ports([parts.listen.port(), config.vxlan_port]);
@@ -221,6 +230,8 @@ impl Node {
             lease_events: LeaseEvents::new(events, &view.leases, |lease| pods.is_confirmed(&host_interface(lease))),
             ring_events: RingEvents::new(&view),
             floating: Floating::new(now, &mesh),
+            add_on: settings.add_on.add_on.then(|| AddOn::new(now)),
+            connections,
             subnets,
             pods,
             mesh,
@@ -244,6 +255,7 @@ impl Node {
         node.peer_changed(node.mesh.me());
         node.endpoints_changed();
         node.update_exports(now);
+        node.update_add_on(now);
         node.peering.start(now, &node.mesh, &restored.targets, predecessor.links);
         (node, Inputs { frames, readings, self_tests })
     }
@@ -281,6 +293,7 @@ impl Node {
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
             self.handle_gossip_event(now, event);
         }
+        self.connections.review(now, &self.mesh, &mut self.peering);
         self.peering.review(now, &mut self.mesh.link_driver());
         if self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel) {
             (self.dirty.record, self.dirty.overlay) = (true, true);

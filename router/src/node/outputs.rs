@@ -13,6 +13,7 @@ use crate::datapath::prefixes::subtract;
 use crate::ipam::owners::prefixes_of;
 use crate::paths::vxlan_peers::local_terms;
 use crate::store::Update;
+use crate::support::external_key::is_external;
 use crate::{datapath, dns, ipam};
 
 impl Node {
@@ -79,6 +80,7 @@ impl Node {
                 self.paths.tunnel_peers.set_hosts(&traffic.peers);
                 features.nodes = Some(Arc::new(traffic));
             }
+            local.extend(self.add_on.iter().flat_map(|add_on| add_on.addresses()).map(ipnet::IpNet::from));
             self.io.tunnel.set_local(local);
             let (changed, removed) = self.paths.tunnel_peers.take_changes(now, &self.mesh, &view, links);
             if !changed.is_empty() || !removed.is_empty() {
@@ -113,11 +115,12 @@ impl Node {
     fn desired(&self, mut features: Features) -> Desired {
         let (overlay, view, holders) = (self.overlay(), self.io.allocator.view(), self.floating.holders());
         let narrowed = overlay.clear.iter().flat_map(|clear| clear.peers.keys()).filter_map(|&peer| {
-            let claimed = self.paths.claimed.restrict(peer, prefixes_of(self.mesh.config(), &view, peer));
+            let claimed = self.paths.claimed.restrict(peer, prefixes_of(&self.mesh, &view, peer));
             let certain = claimed.into_iter().flat_map(|prefix| subtract(prefix, self.paths.claimed.doubtful(peer)));
             let routed = holders.apply(peer, certain.collect());
             (routed != *overlay.peers.get(&peer)?).then_some((peer, routed))
         });
+        features.add_on = self.add_on.as_ref().map(|add_on| Arc::new(add_on.traffic(&self.mesh)));
         features.narrowed = Arc::new(narrowed.collect());
         Desired { overlay, features }
     }
@@ -141,8 +144,9 @@ impl Node {
                 self.zone.node_changed(self.mesh.me());
                 self.io.store.save_in_background("the deletion of a DNS record", Update::DnsRecords(name, records));
             }
-            let updates =
+            let mut updates =
                 self.zone.take_updates(&self.mesh, self.addresses.own.addresses(), leases, self.static_records.all());
+            dns::zone::drop_colliding(&mut updates, |address| self.addresses.owners.owner(address));
             server.book().change(|zones| dns::zone::put_records(&mut zones.mesh, &self.mesh, updates));
         }
         if (self.zone.poll_reach(now) || is_due)
@@ -209,6 +213,23 @@ impl Node {
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());
     }
 
+    /// Follows the leases and the interfaces of another CNI's pods.
+    pub(super) fn update_add_on(&mut self, now: Instant) {
+        let Some(add_on) = &mut self.add_on else { return };
+        if !add_on.update(now, &self.io.allocator.view(), self.host.addresses(), &mut self.io.netlink) {
+            return;
+        }
+        if let Some((source, exports)) = add_on.last_offer()
+            && self.set_exports(&source, exports).is_ok()
+        {
+            self.io
+                .store
+                .save_in_background("the service exports", Update::Exports(source.clone(), self.exports.of(&source)));
+        }
+        self.dns_addresses_changed();
+        self.dirty.paths = true;
+    }
+
     pub(super) fn record_events(&mut self, now: Instant) {
         if std::mem::take(&mut self.dirty.address_events) {
             self.record_lease_events();
@@ -270,17 +291,17 @@ impl Node {
         let dns = self.io.dns.as_ref().map(|dns| dns.addresses()).unwrap_or_default();
         // A saved holder that gossip does not know yet stays out, so that its inherited routes are kept.
         let holders = self.floating.holders();
-        let peers = mesh.active().map(|peer| (peer.id, holders.apply(peer.id, prefixes_of(config, &view, peer.id))));
+        let peers = mesh.active().map(|peer| (peer.id, holders.apply(peer.id, prefixes_of(mesh, &view, peer.id))));
         Arc::new(Overlay {
             range4: config.range4,
             range6: config.range6,
-            abroad: config.other_ranges.iter().copied().collect(),
+            abroad: mesh.other_ranges().collect(),
             own4: ipam::first_v4(self.addresses.own.addresses()),
             own6: ipam::first_v6(self.addresses.own.addresses()),
             local: self.local_prefixes(&view),
             peers: peers.collect(),
             pods: self.pods.linked(&view),
-            unlinked: self.pods.special(&view, |lease| lease.origin.address_only),
+            unlinked: self.pods.special(&view, |lease| lease.origin.address_only && !is_external(&lease.name)),
             unmasqueraded: self.pods.special(&view, |lease| lease.origin.unmasqueraded),
             exposed: self.host.is_exposed(),
             mtu: self.host.mtu(),

@@ -17,6 +17,7 @@ use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
 use meshwork_tunnel::{PathStatus, Verdicts};
 use meshwork_wire::PeerId;
+use meshwork_wire::labels::LabelRecord;
 use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use tokio::sync::Notify;
@@ -32,6 +33,7 @@ use crate::observe::events::Watcher;
 use crate::peering::control::QueueSink;
 use crate::policy::{labels, mesh_pods};
 use crate::services::addresses::{RANGE4, RANGE6};
+use crate::support::external_key;
 use crate::{dns, ipam, paths};
 
 /// How long a successor may take to accept the sessions. No packets are forwarded meanwhile.
@@ -250,6 +252,13 @@ impl Node {
         self.io.kernel.install(desired, Some(link.to_owned()))
     }
 
+    /// Takes the labels of another CNI's pods, and the first failure to lease their addresses.
+    pub(super) fn report_external(&mut self, labels: BTreeMap<PodKey, LabelRecord>, failure: Option<String>) {
+        self.labels.set_external(labels);
+        self.add_on.iter_mut().for_each(|add_on| add_on.reported(Instant::now(), failure.clone()));
+        self.update_add_on(Instant::now());
+    }
+
     /// Records that the routing of a lease changed.
     pub fn routed(&mut self, lease: PodKey) {
         self.lease_events.lease_changed(lease);
@@ -350,8 +359,11 @@ impl Node {
     }
 
     /// Replaces the exports of a source. An endpoint without addresses is the host itself. An error changes nothing.
-    pub(super) fn set_exports(&mut self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError> {
+    pub(super) fn set_exports(&mut self, source: &str, mut exports: Vec<ExportedService>) -> Result<(), ExportError> {
         let now = Instant::now();
+        if let Some(add_on) = &mut self.add_on {
+            add_on.translate_exports(source, &mut exports);
+        }
         let result = self.exports.replace(now, &mut self.mesh.writer(), &self.io.allocator.view(), source, &exports);
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());
         result
@@ -412,7 +424,11 @@ impl Node {
     #[must_use]
     pub fn node_pods(&self, node: PeerId) -> NodePods {
         let view = self.io.allocator.view();
-        let floating = |pod: &PodKey| self.floating.of_pod(node, pod);
+        let floating = |pod: &PodKey| {
+            // Connection tracking shows local add-on pods with their own addresses.
+            let external = external_key::addresses(pod).filter(|_| node == self.mesh.me());
+            self.floating.of_pod(node, pod).into_iter().chain(external).collect()
+        };
         mesh_pods::of_node(
             &self.mesh,
             &self.labels,

@@ -42,7 +42,9 @@ impl Node {
         report.overflows = self.overflows();
         report.warnings = self.warnings(&report.overflows);
         report.docker.clone_from(&self.health.docker);
-        let secrets = self.mesh.trust().secrets().iter();
+        let all = self.mesh.trust().secrets();
+        let secrets =
+            all.iter().filter(|secret| !all.limit(secret.key_id()).is_some_and(membership::connected::is_scope));
         report.key_ids = secrets.map(|secret| data_encoding::HEXLOWER.encode(&secret.key_id())).collect();
         report.policy_controller = Some(self.io.policy.expects_controller());
         report
@@ -117,6 +119,7 @@ impl Node {
         let sidecar = self.sidecar().warnings.into_iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(self.mesh.binding_warnings())
+            .chain(self.add_on.as_ref().and_then(|add_on| add_on.warning(Instant::now())))
             .chain(self.io.kernel.transit_warning(Instant::now()))
             .chain(self.rpc.warning(&self.mesh))
             .chain(self.subnets.warnings(&self.mesh))
@@ -155,6 +158,8 @@ impl Node {
         }));
         faults.extend(self.host.faults().chain(self.rollback.fault()));
         faults.extend(self.labels.fault());
+        faults.extend(crate::connections::faults(&self.mesh));
+        faults.extend(self.add_on.as_ref().and_then(|add_on| add_on.fault(Instant::now())));
         faults.extend(self.paths.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));
         if self.io.kernel.has_unanswered_traffic(Instant::now()) {
             faults.extend(self.paths.monitor.unanswered_fault(&self.mesh));

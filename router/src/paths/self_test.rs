@@ -12,10 +12,10 @@ use meshwork_wire::PeerId;
 use super::capture::{Captured, TestPacket, capture};
 use super::monitor::PathMonitor;
 use super::native::NativeRouting;
-use crate::config::Config;
 use crate::ipam::allocator::View;
 use crate::ipam::first_v4;
 use crate::ipam::owners::prefixes_of;
+use crate::membership::Mesh;
 
 /// A test sends a few packets and briefly copies all small ones.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ impl SelfTest {
     pub(crate) fn poll(
         &mut self,
         now: Instant,
-        config: &Config,
+        mesh: &Mesh,
         view: &View,
         own: &[IpAddr],
         (paths, native): (&PathMonitor, &NativeRouting),
@@ -76,8 +76,8 @@ impl SelfTest {
             return None;
         }
         self.next = now + RETRY_INTERVAL;
-        let (path, range) = (self.next_path(paths.up().collect())?, config.range4);
-        let to = prefixes_of(config, view, path.peer).into_iter().find_map(|prefix| match prefix {
+        let (path, range) = (self.next_path(paths.up().collect())?, mesh.config().range4);
+        let to = prefixes_of(mesh, view, path.peer).into_iter().find_map(|prefix| match prefix {
             // The first and last address of the range belong to the datapath probe and stay on this node.
             IpNet::V4(prefix) => Ipv4AddrRange::new(prefix.network(), prefix.broadcast())
                 .rfind(|address| ![range.network(), range.broadcast()].contains(address)),

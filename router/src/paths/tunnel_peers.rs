@@ -14,7 +14,7 @@ use meshwork_wire::host::HostRecord;
 use super::on_demand::OnDemand;
 use crate::floating::Holders;
 use crate::ipam::allocator::View;
-use crate::ipam::owners::{Owners, prefixes_of};
+use crate::ipam::owners::{Owners, addresses_of};
 use crate::membership::Mesh;
 use crate::peering::links::Links;
 
@@ -154,7 +154,7 @@ fn tunnel_peer(mesh: &Mesh, view: &View, links: &Links, id: PeerId) -> Option<Tu
         prefers_aes: record.prefers_aes,
         incarnation: member.incarnation,
         endpoints: linked.into_iter().chain(stream).chain(advertised).collect(),
-        prefixes: Vec::from_iter(prefixes_of(mesh.config(), view, id)),
+        prefixes: Vec::from_iter(addresses_of(mesh, view, id)),
         eager: member.state == MemberState::Alive,
         limited: mesh.trust().cluster_keys(id).to_vec(),
     })

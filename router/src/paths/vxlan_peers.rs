@@ -270,7 +270,7 @@ impl VxlanPeers {
 /// A peer's overlay address, if the peer owns it.
 fn gateway4(mesh: &Mesh, view: &View, peer: PeerId) -> Option<Ipv4Addr> {
     let address = first_v4(&mesh.record(peer)?.overlay)?;
-    prefixes_of(mesh.config(), view, peer).iter().any(|prefix| prefix.contains(&IpAddr::V4(address))).then_some(address)
+    prefixes_of(mesh, view, peer).iter().any(|prefix| prefix.contains(&IpAddr::V4(address))).then_some(address)
 }
 
 #[cfg(test)]

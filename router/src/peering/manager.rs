@@ -244,6 +244,19 @@ impl Peering {
         existed
     }
 
+    /// Adds a target for a connection to another mesh. Returns false if it exists already.
+    pub(crate) fn start_dialling(&mut self, now: Instant, target: &Target) -> bool {
+        let is_new = self.neighbours.dialer.state(&TargetKey::Named(target.clone())).is_none();
+        if is_new {
+            self.neighbours.dialer.connect(now, target.clone());
+        }
+        is_new
+    }
+
+    pub(crate) fn stop_dialling(&mut self, target: &Target) {
+        self.neighbours.dialer.forget(target);
+    }
+
     pub(crate) fn schedule_review(&mut self, now: Instant) {
         self.neighbours.schedule_review(now, &self.links);
     }

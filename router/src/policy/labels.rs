@@ -32,6 +32,8 @@ impl OwnedStore for Controllers {
 pub(crate) struct Labels {
     /// The latest input from the local policy controller.
     local: LabelExchange,
+    /// The labels of another CNI's pods, in add-on mode.
+    external: BTreeMap<PodKey, LabelRecord>,
     /// Cache of the keys that each peer requests.
     requests: BTreeMap<PeerId, LabelKeys>,
     /// Their union over the other clusters.
@@ -55,7 +57,17 @@ impl OwnedStore for PodLabels {
 impl Labels {
     pub(crate) fn new(now: Instant) -> Self {
         let ((local, requests, requested, overflows), throttle) = (Default::default(), Throttle::new(now));
-        Self { local, requests, requested, requests_dirty: true, pods_dirty: true, throttle, unpublished: 0, overflows }
+        Self {
+            local,
+            external: BTreeMap::new(),
+            requests,
+            requested,
+            requests_dirty: true,
+            pods_dirty: true,
+            throttle,
+            unpublished: 0,
+            overflows,
+        }
     }
 
     /// A peer's request, cluster or state changed.
@@ -63,6 +75,10 @@ impl Labels {
         let request = mesh.gossip().get::<LabelRequests>(peer, &()).map(|request| (peer, request.asked));
         self.requests_dirty |= self.requests.remove(&peer).is_some() || request.is_some();
         self.requests.extend(request);
+    }
+
+    pub(crate) fn set_external(&mut self, labels: BTreeMap<PodKey, LabelRecord>) {
+        self.pods_dirty |= std::mem::replace(&mut self.external, labels) != self.external;
     }
 
     pub(crate) fn pods_changed(&mut self) {
@@ -161,7 +177,8 @@ impl Labels {
         if self.requested.is_empty() {
             return BTreeMap::new();
         }
-        let reported: BTreeMap<_, _> = self.local.pods.iter().map(|(pod, labels)| (pod, labels)).collect();
+        let reported: BTreeMap<_, _> =
+            self.local.pods.iter().map(|(pod, labels)| (pod, labels)).chain(&self.external).collect();
         let answer = |lease: &Lease| match reported.get(&lease.name) {
             Some(labels) => Some(labels.answer(&self.requested)),
             // A container runtime passes no labels, although the pod may have some.

@@ -20,7 +20,7 @@ use meshwork_wire::service::{ServiceKey, Services as ServicesStore, cluster_labe
 
 use super::{Directory, Endpoint, Frontends, Provider, Service, sanitize};
 use crate::ipam::allocator::View;
-use crate::ipam::owners::prefixes_of;
+use crate::ipam::owners::addresses_of;
 use crate::membership::{INITIAL_SYNC_TIMEOUT, Mesh};
 use crate::support::throttle::Throttle;
 
@@ -145,7 +145,7 @@ impl Registry {
 
     fn provider(&self, mesh: &Mesh, view: &View, peer: PeerId, reach: Reach) -> Option<Provider> {
         let cluster = if peer == mesh.me() { &mesh.config().cluster } else { &mesh.record(peer)?.cluster };
-        let (mut services, prefixes) = (self.exports.get(&peer)?.clone(), prefixes_of(mesh.config(), view, peer));
+        let (mut services, prefixes) = (self.exports.get(&peer)?.clone(), addresses_of(mesh, view, peer));
         // A node must not direct clients to another node's addresses.
         let is_its = |address: &IpAddr| prefixes.iter().any(|prefix| prefix.contains(address));
         for (_, record) in &mut services {

@@ -38,7 +38,7 @@ use self::report::Snapshot;
 use self::selection::{Health, Selection};
 pub(crate) use self::sites::RouteSites;
 use self::sites::{Site, SiteNames};
-use crate::config::{Config, MAX_ROUTE_ENTRIES, SubnetSettings};
+use crate::config::{MAX_ROUTE_ENTRIES, SubnetSettings};
 use crate::datapath::kernel::subnet_traffic::{Exits, MeshPorts, SubnetTraffic};
 use crate::datapath::prefixes::subtract_all;
 use crate::membership::{Mesh, OwnedStore, StoreWriter};
@@ -71,7 +71,7 @@ impl OwnedStore for Advertisements {
 /// The networks that a node forwards to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Advertisement {
-    prefixes: Vec<IpNet>,
+    pub(crate) prefixes: Vec<IpNet>,
     keeps_source: bool,
 }
 
@@ -160,9 +160,9 @@ impl Subnets {
         self.networks.clone()
     }
 
-    pub(crate) fn have_networks_changed(&self, config: &Config) -> bool {
+    pub(crate) fn have_networks_changed(&self, mesh: &Mesh) -> bool {
         self.settings.is_enabled()
-            && (self.exclusions != self.current_exclusions(config) || self.reaches != Some(self.networks.reaches()))
+            && (self.exclusions != self.current_exclusions(mesh) || self.reaches != Some(self.networks.reaches()))
     }
 
     /// Takes effect at the next [`Self::update`].
@@ -223,7 +223,7 @@ impl Subnets {
         if !self.inherited.is_empty() && mesh.is_synced() {
             self.inherited.clear();
         }
-        self.exclusions = self.current_exclusions(mesh.config());
+        self.exclusions = self.current_exclusions(mesh);
         self.plan = self.plan_for(mesh, &self.advertisements);
         let (before, up) = (self.selection.active().clone(), self.responding(path));
         self.up = up.keys().copied().collect();
@@ -250,7 +250,7 @@ impl Subnets {
             tracing::warn!(%error, path = %self.file.display(), "failed to save the active advertisers; a restart may change them");
         }
         let holes = plan::prefixes(&self.exclusions);
-        let mesh_ranges = plan::prefixes(&mesh_ranges(mesh.config()));
+        let mesh_ranges = plan::prefixes(&mesh_ranges(mesh));
         let (advertised, exits) = (subtract_all(reachable(&reaches), &mesh_ranges), exits(&reaches, &mesh_ranges));
         self.reaches = Some(reaches);
         Some(SubnetTraffic {
@@ -341,10 +341,10 @@ impl Subnets {
         Plan::new(&self.settings.accept_route, &self.exclusions, all.map(|(net, peer)| (advertiser(mesh, *peer), *net)))
     }
 
-    fn current_exclusions(&self, config: &Config) -> Vec<Exclusion> {
+    fn current_exclusions(&self, mesh: &Mesh) -> Vec<Exclusion> {
         let own = self.settings.advertise_route.iter().map(|prefix| (*prefix, ExclusionKind::Advertised));
         let networks = self.networks.latest().into_iter().map(|(prefix, name)| (prefix, ExclusionKind::Network(name)));
-        mesh_ranges(config)
+        mesh_ranges(mesh)
             .into_iter()
             .chain(own.chain(networks).map(|(prefix, kind)| Exclusion { prefix, kind }))
             .collect()
@@ -366,9 +366,13 @@ fn exits(reaches: &Reaches, mesh_ranges: &[IpNet]) -> Exits {
 }
 
 /// The pod and Service ranges.
-fn mesh_ranges(config: &Config) -> Vec<Exclusion> {
-    let pods = config.overlay_ranges().into_iter().map(|prefix| Exclusion { prefix, kind: ExclusionKind::Pods });
-    let services = config.service_ranges.iter().copied().chain([RANGE4.into(), RANGE6.into()]);
+fn mesh_ranges(mesh: &Mesh) -> Vec<Exclusion> {
+    let pods = mesh
+        .pod_ranges()
+        .into_iter()
+        .chain(mesh.other_ranges())
+        .map(|prefix| Exclusion { prefix, kind: ExclusionKind::Pods });
+    let services = mesh.config().service_ranges.iter().copied().chain([RANGE4.into(), RANGE6.into()]);
     pods.chain(services.map(|prefix| Exclusion { prefix, kind: ExclusionKind::Services })).collect()
 }
 

@@ -63,6 +63,9 @@ codes! {
     VPC_ROUTES_FAILED = "vpc_routes_failed", "read the log of mesh-aws";
     DOCKER_DRIVER_DOWN = "docker_driver_down", "start mesh-docker.service, and read its log";
     DOCKER_NETWORK_FAILED = "docker_network_failed", "read the log of mesh-docker";
+    EXTERNAL_PODS_FAILED = "external_pods_failed", "read the log of mesh-cluster, and check the other CNI's routes";
+    CONNECTION_NOT_APPLIED = "connection_not_applied", "disconnect the clusters and connect them again";
+    CLUSTER_UNREACHABLE = "cluster_unreachable", "check UDP between the clusters, or run `meshctl cluster disconnect`";
     RANGE_REFUSED = "range_refused", "correct --ipam-range";
     RANGE_OVERLAP = "range_overlap", "change one of the ranges";
     PEER_INCOMPATIBLE = "peer_incompatible", "install the same version on both nodes";

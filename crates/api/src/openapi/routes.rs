@@ -1,7 +1,9 @@
 //! The routes of the control API, with their request and response types.
 
 use super::{Document, schema};
-use crate::{check, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, rotation, service};
+use crate::{
+    check, connection, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, rotation, service,
+};
 
 pub(super) fn describe(api: &mut Document) {
     api.get("/v1/status", "Show health, drop counters and summaries").returns::<model::StatusReport>();
@@ -22,6 +24,19 @@ pub(super) fn describe(api: &mut Document) {
     api.get("/v1/clusters", "List clusters").returns::<model::Clusters>();
     api.post("/v1/clusters/remove", "Revoke a cluster").body::<model::ClusterName>().returns::<model::RevokedCluster>();
     api.post("/v1/clusters/admit", "Readmit a revoked cluster").body::<model::ClusterName>().returns::<model::Done>();
+    api.get("/v1/clusters/profile", "Show this mesh's networks and connections").returns::<connection::Profile>();
+    api.post("/v1/clusters/offer", "Create a token with which another mesh connects")
+        .body::<credentials::TokenRequest>()
+        .returns::<connection::Offer>();
+    api.post("/v1/clusters/inspect", "Fetch the profile of a token's mesh")
+        .body::<connection::Offer>()
+        .returns::<connection::Profile>();
+    api.post("/v1/clusters/connect", "Connect to another mesh; idempotent")
+        .body::<connection::ConnectRequest>()
+        .returns::<model::Done>();
+    api.post("/v1/clusters/disconnect", "Remove this side of a connection")
+        .body::<model::ClusterName>()
+        .returns::<model::Done>();
     api.get("/v1/tokens", "List join tokens").returns::<credentials::TokenList>();
     api.post("/v1/tokens", "Create a join token")
         .body::<credentials::TokenOptions>()
@@ -83,6 +98,9 @@ pub(super) fn describe(api: &mut Document) {
         .returns::<model::Lease>();
     api.post("/v1/pods/release", "Free a lease and remove its interface; idempotent")
         .body::<model::LeaseName>()
+        .returns::<model::Done>();
+    api.post("/v1/pods/external", "Replace the pods of another CNI (used by mesh-cluster)")
+        .body::<crate::external::ExternalPods>()
         .returns::<model::Done>();
     api.get("/v1/floating", "List floating addresses and their holders").returns::<model::FloatingAddresses>();
     api.get("/v1/pods/mesh", "List the pods of all nodes")

@@ -340,6 +340,13 @@ impl Keychain {
         Enrollment { members: members.collect(), revoked: revoked.copied().collect() }
     }
 
+    /// The identities that the keyrings of the selected secrets revoke. `is_selected` receives a secret's cluster.
+    #[must_use]
+    pub fn revoked_under(&self, is_selected: impl Fn(Option<&str>) -> bool) -> BTreeSet<PeerId> {
+        let slots = self.slots.iter().filter(|slot| is_selected(slot.cluster.as_deref()));
+        slots.flat_map(|slot| slot.keyring.revoked()).copied().collect()
+    }
+
     /// This node's entry in [`crate::status::SecretStatuses`].
     #[must_use]
     pub fn statuses(&self) -> Vec<SecretStatus> {

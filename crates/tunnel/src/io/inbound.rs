@@ -17,6 +17,7 @@ use crate::io::shared::{Event, Shared, lock};
 use crate::lane::Lane;
 use crate::multicast::{is_link_local, is_multicast_or_broadcast};
 use crate::packet::fragments;
+use crate::packet::translate::{self, Translation};
 use crate::packet::{addresses, ecn, length};
 use crate::proto::{is_on_active_path, read_reply, read_request, reply_endpoint};
 use crate::relay::fanout::{HEAD_LEN, open_body};
@@ -126,6 +127,7 @@ struct SessionCache<'a> {
     decryptor: Decryptor<'a>,
     /// See [`crate::Tunnel::set_shared_sources`].
     shared_sources: Option<Arc<[IpNet]>>,
+    translations: Option<Arc<Vec<Translation>>>,
     /// The last validated source and destination.
     admitted: Option<(IpAddr, IpAddr)>,
     /// The path on which the peer's packets arrive.
@@ -141,6 +143,7 @@ impl<'a> SessionCache<'a> {
             session,
             decryptor: session.decryptor(lane),
             shared_sources,
+            translations: shared.translations.load_full(),
             admitted: None,
             from: None,
             packets: 0,
@@ -148,8 +151,11 @@ impl<'a> SessionCache<'a> {
         }
     }
 
-    /// Validates and counts a packet.
-    fn admit(&mut self, table: &Table, packet: &[u8]) -> Result<(), Drop> {
+    /// Translates, validates and counts a packet.
+    fn admit(&mut self, table: &Table, packet: &mut [u8], flags: u8) -> Result<(), Drop> {
+        if let Some(rules) = &self.translations {
+            translate::inbound(rules, packet, flags & FLAG_PARTIAL_CHECKSUM != 0);
+        }
         match admit(table, &mut self.admitted, self.session, packet) {
             Err(Drop::WrongSource) if self.has_shared_source(table, packet) => {}
             verdict => verdict?,
@@ -366,7 +372,7 @@ impl Receiver<'_> {
         let Some((mut reassembled, flags)) = reassembled else { return Ok(None) };
         let whole = length(&reassembled).filter(|length| *length <= reassembled.len()).ok_or(Drop::Malformed)?;
         reassembled.truncate(whole);
-        current.admit(table, &reassembled)?;
+        current.admit(table, &mut reassembled, flags)?;
         Ok(Some(Delivery::Reassembled(reassembled, flags & FLAG_PARTIAL_CHECKSUM != 0)))
     }
 
@@ -432,7 +438,7 @@ fn take_packet<'b>(
         return Ok(None);
     }
     let packet = length(plaintext).and_then(|length| plaintext.get_mut(..length)).ok_or(Drop::Malformed)?;
-    current.admit(table, packet)?;
+    current.admit(table, packet, header.flags)?;
     let partial = header.flags & FLAG_PARTIAL_CHECKSUM != 0;
     Ok(Some(Delivery::Packet(Opened { bytes: packet, partial })))
 }

@@ -16,6 +16,7 @@ use crate::lane::Lane;
 use crate::multicast::{HOST, is_multicast_or_broadcast};
 use crate::packet;
 use crate::packet::segment::PADDED_TO;
+use crate::packet::translate::{self, Translation};
 use crate::queue::FlowQueue;
 use crate::session::peer::Peer;
 use crate::table::{Routes, Table};
@@ -97,6 +98,7 @@ struct RouteCache {
     routes: Arc<Routes>,
     destination: IpAddr,
     peer: Arc<Peer>,
+    translations: Option<Arc<Vec<Translation>>>,
 }
 
 impl Sender<'_> {
@@ -126,9 +128,11 @@ impl Sender<'_> {
             let routes =
                 self.cached.take().map(|cached| cached.routes).filter(|routes| Arc::ptr_eq(routes, &table.routes));
             let routes = routes.unwrap_or_else(|| table.routes.clone());
-            self.cached = Some(RouteCache { routes, destination, peer: peer.clone() });
+            let translations = self.shared.translations.load_full();
+            self.cached = Some(RouteCache { routes, destination, peer: peer.clone(), translations });
         }
-        if let Some(RouteCache { peer, .. }) = &self.cached {
+        if let Some(RouteCache { peer, translations, .. }) = &self.cached {
+            translations.as_ref().and_then(|rules| translate_source(rules, read));
             forward_to_peer(self.shared, &mut self.encryptor, peer, read);
         }
     }
@@ -149,4 +153,10 @@ impl Sender<'_> {
         self.encryptor.pause();
         self.cached = None;
     }
+}
+
+fn translate_source(rules: &[Translation], read: &mut [u8]) -> Option<()> {
+    let (header, length) = split(read).map(|(header, packet)| (header, packet.len()))?;
+    let packet = read.get_mut(VNET_HEADER_LEN..VNET_HEADER_LEN + length)?;
+    translate::outbound(rules, packet, header.needs_checksum.then_some(header.checksum_start.into()))
 }

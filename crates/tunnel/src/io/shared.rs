@@ -7,12 +7,14 @@ use std::sync::mpsc::{Receiver, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
+use arc_swap::ArcSwapOption;
 use ipnet::IpNet;
 use meshwork_sys::tun::Tun;
 use meshwork_sys::udp::UdpSocket;
 use meshwork_sys::wake::Wake;
 use meshwork_wire::PeerId;
 
+use crate::Translation;
 use crate::config::{ControlSink, DatapathOptions, SeekRelays};
 use crate::drops::{Drop, Drops};
 use crate::header::Header;
@@ -97,6 +99,8 @@ pub(crate) struct Shared {
     pub(crate) mirrors: OnceLock<Vec<(IpAddr, IpAddr)>>,
     /// See [`crate::Tunnel::set_shared_sources`].
     pub(crate) shared_sources: OnceLock<Arc<[IpNet]>>,
+    /// See [`crate::Tunnel::set_translations`].
+    pub(crate) translations: ArcSwapOption<Vec<Translation>>,
     pub(crate) streams: OnceLock<Arc<dyn StreamSink>>,
     /// Read-locked while another thread processes a stream's datagrams, so that a pause can wait for it.
     pub(crate) stream_readers: RwLock<()>,

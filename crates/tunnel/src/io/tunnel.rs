@@ -19,6 +19,7 @@ use meshwork_sys::udp::UdpSocket;
 use meshwork_sys::wake::Wake;
 use meshwork_wire::{Incarnation, PeerId};
 
+use crate::Translation;
 use crate::config::{
     ControlSink, DatapathOptions, Desired, PathChange, PathStatus, ProbeSample, RelayStats, TunnelConfig, TunnelError,
     TunnelPeer,
@@ -101,6 +102,7 @@ impl Tunnel {
         let multicast = config.groups.clone().map(MulticastForwarder::new);
         let mut machine = Machine::new(config, Box::new(randomness), epoch);
         machine.set_source_ports(source_ports.iter().map(|socket| socket.local_address().port()).collect());
+        let translations = former.as_ref().map(|former| former.translations.clone()).unwrap_or_default();
         if let Some(former) = former {
             machine.resume(former.machine, now);
         }
@@ -122,6 +124,7 @@ impl Tunnel {
             events,
             mirrors: OnceLock::new(),
             shared_sources: OnceLock::new(),
+            translations: Default::default(),
             streams: OnceLock::new(),
             stream_readers: Default::default(),
             failure: OnceLock::new(),
@@ -131,6 +134,7 @@ impl Tunnel {
         });
         let mut tunnel =
             Self { shared, events: Arc::new(Mutex::new(received)), threads: Vec::new(), lanes: Arc::default() };
+        tunnel.set_translations(translations);
         tunnel.run(control)?;
         Ok(tunnel)
     }
@@ -186,6 +190,11 @@ impl Tunnel {
         }
     }
 
+    /// Replaces the aliases under which other meshes see local addresses.
+    pub fn set_translations(&self, translations: Vec<Translation>) {
+        self.shared.translations.store((!translations.is_empty()).then(|| Arc::new(translations)));
+    }
+
     /// Sends datagrams for [`crate::stream_address`]es to `sink`, and returns the input for the other direction. Only the
     /// first sink is used.
     pub fn attach_streams(&self, sink: Arc<dyn StreamSink>) -> StreamInput {
@@ -216,7 +225,10 @@ impl Tunnel {
     /// Exports the state after [`Self::pause`]. This tunnel must not resume if a successor uses the state.
     #[must_use]
     pub fn handover(&self) -> Handover {
-        Handover { machine: self.shared.driver.with_machine(|machine, now| machine.state(now)) }
+        Handover {
+            machine: self.shared.driver.with_machine(|machine, now| machine.state(now)),
+            translations: Vec::new(),
+        }
     }
 
     /// The device, to be passed with the [`Handover`].

@@ -9,6 +9,7 @@ pub(crate) mod ip_fragment;
 pub(crate) mod segment;
 #[cfg(test)]
 mod tests;
+pub(crate) mod translate;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

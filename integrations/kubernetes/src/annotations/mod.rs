@@ -33,6 +33,7 @@ use tokio::time::{sleep, timeout};
 use self::directory::Directory;
 use self::ledger::{Ledger, is_replica};
 use self::reserved::Reserved;
+use crate::external_pods::PodReporter;
 use crate::flags::{ACCESS_VARIABLE, FollowArgs};
 use crate::objects::keeper::{self, Feed};
 use crate::overflows::Overflows;
@@ -138,17 +139,23 @@ pub(crate) async fn run(
     });
     let shared = Shared { state, files_changed: Notify::new(), kept_changed: Notify::new(), overflows };
 
+    let external = PodReporter::new(args.add_on);
     let mut namespaces = Mirror::new(monitor, args.cache_dir.clone().map(|path| DiskCache::new(path, connection)));
-    let all = Watch::new(Api::<Namespace>::all(client.clone())).fields(&["metadata.annotations"]);
-    namespaces.add(all, Churn::Low, |event| shared.on_namespace(event));
+    let all = Watch::new(Api::<Namespace>::all(client.clone()))
+        .fields(&[&["metadata.annotations"], external.fields()].concat());
+    namespaces.add(all, Churn::Low, |event| {
+        external.on_namespace(&event);
+        shared.on_namespace(event)
+    });
     let pods = Watch::new(Api::<Pod>::all(client.clone()))
-        .fields(&[POD_FIELDS, usage::POD_FIELDS].concat())
+        .fields(&[POD_FIELDS, usage::POD_FIELDS, external.fields()].concat())
         .monitored(monitor);
     let pods = pods.field_selector(&format!("spec.nodeName={}", args.place.node));
     let config_maps = Api::<ConfigMap>::namespaced(client.clone(), &args.place.namespace);
     let ledger = Watch::new(config_maps.clone()).fields(keeper::FIELDS).object(KEPT_ADDRESSES).monitored(monitor);
     let on_pod = |event: WatchEvent<Value>| {
         usage.send_modify(|usage| usage.apply(&event, &args.place.namespace));
+        external.on_pod(&event);
         shared.on_pod(event)
     };
     let on_ledger = |event: WatchEvent<Value>| {
@@ -159,6 +166,7 @@ pub(crate) async fn run(
         () = namespaces.run() => {}
         () = pods.run(on_pod) => {}
         () = ledger.run(on_ledger) => {}
+        () = external.run(daemon.clone()) => {}
         () = write_files(&shared, fault) => {}
         () = kept::assign(&shared, &config_maps, ledger_fault) => {}
         () = kept::reserve(&shared, daemon.clone()) => {}

@@ -29,13 +29,18 @@ pub(crate) enum Mode {
     Withhold,
     /// The node has been migrated: install it ahead of the old one.
     Override,
-    /// The Node has not been read yet: change nothing.
+    /// The Node has not been read yet, or another CNI is in charge: change nothing.
     Unknown,
 }
 
-/// Whether the Node has the label; `None` unless a migration is configured.
 #[derive(Clone, Default)]
-pub(crate) struct Gate(Option<watch::Receiver<Option<bool>>>);
+pub(crate) enum Gate {
+    #[default]
+    Open,
+    /// Whether the Node has the label.
+    Migrating(watch::Receiver<Option<bool>>),
+    AddOn,
+}
 
 impl Gate {
     pub(crate) fn watch(client: Client, monitor: &Monitor, node: &str) -> Self {
@@ -49,16 +54,19 @@ impl Gate {
         };
         let own = Watch::new(nodes).object(node).fields(&[LABEL_FIELD]).monitored(monitor);
         meshwork_supervisor::spawn("migration label watch", own.run(listener));
-        Self(Some(label))
+        Self::Migrating(label)
     }
 
     /// `networks` is the CNI configuration directory. Once the old network has left it, the label no longer matters.
     pub(crate) fn mode(&self, networks: &Path) -> Mode {
-        match self.0.as_ref().filter(|_| has_old_config(networks)).map(|label| *label.borrow()) {
-            None => Mode::Normal,
-            Some(None) => Mode::Unknown,
-            Some(Some(true)) => Mode::Override,
-            Some(Some(false)) => Mode::Withhold,
+        match self {
+            Self::AddOn => Mode::Unknown,
+            Self::Migrating(label) if has_old_config(networks) => match *label.borrow() {
+                None => Mode::Unknown,
+                Some(true) => Mode::Override,
+                Some(false) => Mode::Withhold,
+            },
+            Self::Open | Self::Migrating(_) => Mode::Normal,
         }
     }
 }
@@ -81,8 +89,9 @@ mod tests {
     fn the_label_decides_only_while_an_old_configuration_exists() {
         assert!(LABEL_FIELD.ends_with(MIGRATED_LABEL));
         let directory = tempfile::tempdir().unwrap();
-        let modes =
-            || [None, Some(false), Some(true)].map(|label| Gate(Some(watch::channel(label).1)).mode(directory.path()));
+        let modes = || {
+            [None, Some(false), Some(true)].map(|label| Gate::Migrating(watch::channel(label).1).mode(directory.path()))
+        };
         fs::write(directory.path().join("87-podman.conflist"), r#"{"plugins":[{"type":"bridge"}]}"#).unwrap();
         fs::write(directory.path().join("10-flannel.conflist.bak"), "").unwrap();
         assert_eq!(modes(), [Mode::Normal; 3]);

@@ -150,8 +150,11 @@ async fn follow(
     let (listener, demand) = (known.clone(), Demand::default());
     let watch = Watch::new(nodes.clone()).fields(&["metadata.uid", "status.addresses"]).heartbeat().monitored(&monitor);
     meshwork_supervisor::spawn("Node watch", watch.run_on_demand(demand.clone(), move |event| listener.apply(event)));
-    let is_migrating = !args.migrate_from.is_empty();
-    let gate = if is_migrating { Gate::watch(client.clone(), &monitor, &args.place.node) } else { Gate::default() };
+    let gate = match args.migrate_from[..] {
+        _ if args.add_on => Gate::AddOn,
+        [] => Gate::Open,
+        _ => Gate::watch(client.clone(), &monitor, &args.place.node),
+    };
     let settings = SettingsCheck::watch(client.clone(), &monitor, &args.place.namespace, &args.socket);
     let ([cni_fault, settings_fault], overflows) = (<[watch::Sender<_>; 2]>::default(), sources.overflows.clone());
     sources.faults.push((code::CNI_MISCONFIGURED, cni_fault.subscribe()));

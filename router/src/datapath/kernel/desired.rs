@@ -15,6 +15,7 @@ use meshwork_api::health::PROBE_LINK;
 use meshwork_sys::netlink::{Family, Nexthop, Route, RouteKind, RouteMtu, Scope};
 use meshwork_wire::PeerId;
 
+use super::add_on::AddOnTraffic;
 use super::isolation::Isolation;
 use super::mac_of;
 use super::native::NativeTraffic;
@@ -44,6 +45,7 @@ pub(crate) struct Features {
     pub(crate) nodes: Option<Arc<NodeTraffic>>,
     pub(crate) subnets: Option<Arc<SubnetTraffic>>,
     pub(crate) native: Option<Arc<NativeTraffic>>,
+    pub(crate) add_on: Option<Arc<AddOnTraffic>>,
     pub(crate) isolation: Arc<Isolation>,
     /// The bound TCP listener, which the host firewall must admit.
     pub(crate) tcp_listener: Option<SocketAddr>,
@@ -61,6 +63,7 @@ impl Desired {
         let is_kept = |path| self.features.native.as_ref().is_some_and(|native| native.paths.contains(path));
         self.overlay.withdraws_vxlan_path_of(&before.overlay)
             || !before.features.native.iter().flat_map(|native| &native.paths).all(is_kept)
+            || self.overlay.abroad != before.overlay.abroad
             || self.features.block_withdrawals != before.features.block_withdrawals
             || (self.overlay.own4, self.overlay.own6) != (before.overlay.own4, before.overlay.own6)
     }

@@ -14,7 +14,7 @@ use super::isolation::{self, Isolation};
 use super::perimeter::{COUNTERS, DroppedTransit, Perimeter};
 use super::policy_interlock::PolicyInterlock;
 use super::unreachable::{self, UnansweredTraffic};
-use super::{announced, guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
+use super::{add_on, announced, guard, migration, native, node_traffic, proxy_source, subnet_traffic, sysctls};
 
 /// The latest reading of the firewall's counters.
 #[derive(Default)]
@@ -107,8 +107,7 @@ impl Filters {
         }
         self.remove_unused_pools(&features.isolation);
         // After the guard, which filters what the host firewall is about to let through.
-        let is_native = features.native.as_ref().is_some_and(|it| it.log_group.is_some());
-        self.host_firewall.update(overlay, features.tcp_listener, is_native, self.perimeter.has_service_proxy);
+        self.host_firewall.update(overlay, features, self.perimeter.has_service_proxy);
         // Where the underlay routes pod addresses, the source checks must hold during a flush, like isolation.
         let is_routed = self.perimeter.announced.is_some() || features.native.is_some();
         self.interlock.set_isolating(is_routed || !features.isolation.pools.is_empty());
@@ -142,6 +141,7 @@ pub(super) fn compose(overlay: &Overlay, features: &Features, perimeter: &Perime
     isolation::add_rules(&mut rules, overlay, &features.isolation);
     unreachable::add_rules(&mut rules, overlay, features);
     migration::add_rules(&mut rules, overlay, &perimeter.migrating_from, has_nodes);
+    add_on::add_rules(&mut rules, overlay, features.add_on.as_deref());
     proxy_source::add_rules(&mut rules, overlay, perimeter.has_service_proxy);
     let has_dnat = has_nodes || features.subnets.is_some();
     native::firewall::add_rules(&mut rules, overlay, features.native.as_deref(), has_dnat);

@@ -9,7 +9,7 @@ use super::ruleset::{Chain, Mark, stages};
 stages! {
     /// Accepts overlay sources only on overlay devices. It runs before connection tracking.
     Sources = Chain::filter("sources", Prerouting, -310) => {
-        NativePeers, OldNetwork, HideAdvertiser, ByInterface, Overlay, AnnouncedServices
+        NativePeers, OldNetwork, HideAdvertiser, ByInterface, Overlay, AnnouncedServices, AddOn
     }
     /// Decapsulated VXLAN packets.
     VxlanInner = Chain::regular("clear_inside") => { OldNetwork, HostAddresses, Pods }
@@ -19,19 +19,19 @@ stages! {
     Hide = Chain::filter("hide", Input, 0) => { SpoofedSubnets, AnnouncedPods, NodeAddresses }
     /// Keeps machines without the mesh secret from reaching pods through this node.
     FromOutside = Chain::filter("from_outside", Forward, -20) => {
-        NativePeers, OldNetwork, NestedVxlan, SpoofedSubnets, Announced, Perimeter, AcceptedSubnets
+        NativePeers, OldNetwork, NestedVxlan, SpoofedSubnets, Announced, AddOn, Perimeter, AcceptedSubnets
     }
     /// Exempts the host's outer VXLAN packets and native probes from connection tracking.
     Untrack = Chain::filter("clear", Output, -310) => { NativeProbes, Vxlan }
     /// Runs ahead of the source NAT of other software. The first source NAT of a connection wins.
     KeepSource = Chain::nat("keep_source", Postrouting, 95) => {
-        Pods, HostAddresses, AnnouncedPods, Subnets, OldNetwork, ServicesOverVxlan, NativePeers
+        Pods, HostAddresses, AnnouncedPods, Subnets, OldNetwork, ServicesOverVxlan, NativePeers, AddOn
     }
     /// Source NAT at the edge of the overlay.
     Translate = Chain::nat("translate", Postrouting, 100) => { HostAddresses, Edge }
     /// Runs last. `Overlay` accepts everything on overlay devices, so later stages see only the underlay.
     Guard = Chain::filter("guard", Postrouting, 300) => {
-        NativePeers, AcceptedSubnets, SubnetExits, AnnouncedServices, Overlay, HostAddresses, Perimeter
+        NativePeers, AcceptedSubnets, SubnetExits, AnnouncedServices, Overlay, HostAddresses, AddOn, Perimeter
     }
     /// Keeps the host from becoming a router just because `meshd` enabled IP forwarding.
     Transit = Chain::regular("transit") => { OldNetwork, Perimeter }
@@ -43,6 +43,8 @@ pub(super) const POD_SOURCES: Chain<'_> = Chain::regular("pod_sources");
 pub(super) const VXLAN_OUTER: Chain<'_> = Chain::regular("clear_outside");
 /// DNS queries from the host, and all responses.
 pub(super) const DNS: Chain<'_> = Chain::filter("names", Output, -310);
+/// Translates mesh addresses to those of another CNI's pods, ahead of that CNI's own DNAT.
+pub(super) const ADD_ON_INBOUND: Chain<'_> = Chain::nat("add_on_inbound", Prerouting, -104);
 pub(super) const PROBE: Chain<'_> = Chain::nat("probe", Postrouting, 90);
 /// Drops pod packets that escaped masquerading.
 pub(super) const TO_OUTSIDE: Chain<'_> = Chain::regular("to_outside");

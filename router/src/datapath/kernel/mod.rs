@@ -9,6 +9,7 @@
 //! [`underlay::prepare`] runs before the tunnel starts. [`purge`] runs only on request: an exiting daemon leaves
 //! everything installed, so that pod traffic fails closed.
 
+pub(crate) mod add_on;
 pub(crate) mod announced;
 pub(crate) mod balancer;
 mod change_log;

@@ -47,14 +47,15 @@ impl Underlay {
         Self::read_preferring(netlink, ranges, &[])
     }
 
-    /// Like [`Self::read`], but an interface that holds a `--listen` or `--advertise` address is the uplink.
-    pub(crate) fn reader(config: &Config) -> impl Fn(&mut Netlink) -> Result<Self> + use<> {
+    /// Like [`Self::read`], but an interface that holds a `--listen` or `--advertise` address is the uplink. The reader takes the
+    /// ranges of connected meshes.
+    pub(crate) fn reader(config: &Config) -> impl Fn(&mut Netlink, &[IpNet]) -> Result<Self> + use<> {
         let configured: Vec<_> = match config.listen {
             Listen::Exactly(address) if !address.ip().is_unspecified() => vec![address.ip()],
             _ => config.advertise.iter().map(SocketAddr::ip).collect(),
         };
         let ranges = config.overlay_ranges();
-        move |netlink| Self::read_preferring(netlink, &ranges, &configured)
+        move |netlink, connected| Self::read_preferring(netlink, &[&ranges, connected].concat(), &configured)
     }
 
     fn read_preferring(netlink: &mut Netlink, ranges: &[IpNet], configured: &[IpAddr]) -> Result<Self> {

@@ -272,7 +272,8 @@ impl Worker {
         if guarded {
             changed.note("table", format_args!("inet {}", guard::TABLE_NAME));
         }
-        match self.reconcile_services(&overlay) {
+        let for_add_on = features.add_on.as_ref().map(|add_on| add_on.for_services(&overlay));
+        match self.reconcile_services(for_add_on.as_ref().unwrap_or(&overlay)) {
             Ok(false) => {}
             Ok(true) => changed.note("table", format_args!("inet {}", services::TABLE_NAME)),
             // Pod-to-pod traffic does not depend on this table.

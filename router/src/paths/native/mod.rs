@@ -214,7 +214,7 @@ impl NativeRouting {
     }
 
     fn publish(&mut self, now: Instant, mesh: &mut StoreWriter<'_, Self>, inputs: Inputs<'_>) {
-        self.own_blocks = record::divide(&self.own_blocks, &inputs.owned(mesh.config(), self.me));
+        self.own_blocks = record::divide(&self.own_blocks, &inputs.owned(mesh, self.me));
         let addresses = inputs.addresses.iter().take(MAX_ENDPOINTS);
         let macs = addresses.filter_map(|address| Some((*address, self.underlay.mac(*address)?))).collect();
         let record = NativeRecord { macs, blocks: self.own_blocks.clone(), mtu: inputs.mtu };
@@ -238,7 +238,7 @@ impl NativeRouting {
         let offers = Vec::from_iter(offers);
         let remotes = offers.iter().flat_map(|(_, pairs)| pairs).map(|(_, remote)| *remote);
         self.underlay.track(netlink, config.vxlan_port, remotes);
-        let local = (config, inputs, &self.underlay);
+        let local = (mesh, inputs, &self.underlay);
         offers.into_iter().map(|(peer, pairs)| (peer.0, Terms::new(local, peer, &pairs))).collect()
     }
 

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::path::Block;
 use super::record::NativeRecord;
 use super::underlay::Underlay;
-use crate::config::Config;
 use crate::datapath::kernel::native::{Admission, Link};
 use crate::datapath::kernel::probe::ProbeAddresses;
 use crate::datapath::prefixes::subtract_all;
 use crate::floating::Holders;
 use crate::ipam::allocator::View;
 use crate::ipam::owners::prefixes_of;
+use crate::membership::Mesh;
 use crate::paths::claimed_blocks::ClaimedBlocks;
 
 /// The state of other components that native routing depends on.
@@ -34,8 +34,8 @@ pub(crate) struct Inputs<'a> {
 
 impl Inputs<'_> {
     /// A node's aggregated prefixes, with the floating addresses that it holds.
-    pub(super) fn owned(&self, config: &Config, node: PeerId) -> Vec<IpNet> {
-        self.with_floating(node, prefixes_of(config, self.view, node))
+    pub(super) fn owned(&self, mesh: &Mesh, node: PeerId) -> Vec<IpNet> {
+        self.with_floating(node, prefixes_of(mesh, self.view, node))
     }
 
     fn with_floating(&self, node: PeerId, prefixes: BTreeSet<IpNet>) -> Vec<IpNet> {
@@ -64,11 +64,11 @@ pub(super) struct Terms {
 impl Terms {
     /// `pairs` are the underlay addresses between which both nodes allow unencrypted traffic.
     pub(super) fn new(
-        (config, inputs, underlay): (&Config, Inputs<'_>, &Underlay),
+        (mesh, inputs, underlay): (&Mesh, Inputs<'_>, &Underlay),
         (peer, record, offer): (PeerId, &PeerRecord, NativeRecord),
         pairs: &[(IpAddr, IpAddr)],
     ) -> Self {
-        let claimed = inputs.claimed.restrict(peer, prefixes_of(config, inputs.view, peer));
+        let claimed = inputs.claimed.restrict(peer, prefixes_of(mesh, inputs.view, peer));
         let (owned, holes) = (inputs.with_floating(peer, claimed), inputs.holes(peer, &record.ranges));
         let offer = offer.checked(&owned);
         let mut links: Vec<Link> = pairs.iter().filter_map(|pair| underlay.link(*pair, &offer)).collect();

@@ -17,6 +17,7 @@ const ISSUER: PeerId = PeerId([2; 16]);
 
 pub(super) fn run(bytes: &[u8]) {
     rotate(bytes);
+    meshwork_router::read_connection_input(bytes);
     let text = String::from_utf8_lossy(bytes);
     if let Ok(token) = Token::parse(&text) {
         assert_eq!(Token::parse(&token.to_text()), Ok(token.clone()));
@@ -72,6 +73,14 @@ fn rotate(bytes: &[u8]) {
     let _ = (node.secrets(), node.enrollment());
 }
 
+fn profile(name: &str) -> meshwork_api::connection::Profile {
+    let mut profile = meshwork_api::connection::Profile::default();
+    (profile.mesh, profile.cluster) = (name.to_owned(), name.to_owned());
+    profile.ranges.extend(["10.244.0.0/16", "fd00:10:244::/56"].into_iter().flat_map(str::parse::<ipnet::IpNet>));
+    profile.networks.extend("10.96.0.0/12".parse::<ipnet::IpNet>());
+    profile
+}
+
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let secret = Secret::generate([1; 32]);
     let token = Token::new(&secret, ISSUER, ID, vec!["192.0.2.1".into(), "[2001:db8::1]:7000".into()]);
@@ -111,5 +120,6 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         frame::encode(&ledger),
         ephemeral_grant,
         ephemeral_ledger.to_saved(),
+        serde_json::json!([profile("east"), profile("west")]).to_string().into_bytes(),
     ]
 }

@@ -6,6 +6,8 @@
 
 pub(crate) mod binaries;
 pub mod cni;
+mod connection;
+mod external;
 pub(crate) mod machine;
 pub(crate) mod pod;
 pub mod process;

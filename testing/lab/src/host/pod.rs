@@ -15,11 +15,11 @@ use crate::traffic::ping::{Ping, PingStats};
 /// A pod of the lab. It lives until [`Pod::detach`] or the end of the lab.
 #[derive(Debug)]
 pub struct Pod {
-    namespace: Namespace,
-    cni: Cni,
-    sandbox: Sandbox,
-    addresses: Vec<IpAddr>,
-    attached_in: Duration,
+    pub(super) namespace: Namespace,
+    pub(super) cni: Cni,
+    pub(super) sandbox: Sandbox,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) attached_in: Duration,
 }
 
 impl Pod {

@@ -14,6 +14,7 @@ mod bounded_links;
 mod clouds;
 mod clusters;
 mod command_line;
+mod connected;
 mod connectivity;
 mod control_api;
 mod credentials;

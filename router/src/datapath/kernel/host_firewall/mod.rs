@@ -10,7 +10,7 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::thread::{self, JoinHandle};
@@ -21,7 +21,7 @@ use meshwork_sys::wake::{Ready, Wake};
 
 use self::iptables::Iptables;
 use self::rules::Accept;
-use super::desired::Overlay;
+use super::desired::{Features, Overlay};
 use super::legacy_tables::LegacyTables;
 
 /// A reload is a burst of transactions; one pass follows all that arrive within this time.
@@ -137,15 +137,11 @@ impl HostFirewall {
         Ok(Self { enabled, sent: None, wake, thread: Some((sender, thread)) })
     }
 
-    pub(super) fn update(
-        &mut self,
-        overlay: &Overlay,
-        tcp_listener: Option<SocketAddr>,
-        is_native: bool,
-        has_service_proxy: bool,
-    ) {
+    pub(super) fn update(&mut self, overlay: &Overlay, features: &Features, has_service_proxy: bool) {
+        let is_native = features.native.as_ref().is_some_and(|it| it.log_group.is_some());
         let native = if is_native { rules::native_routing(overlay) } else { Vec::new() };
-        let optional = tcp_listener.map(Accept::tcp_listener).into_iter().chain(native);
+        let add_on = features.add_on.iter().flat_map(|_| rules::dns(overlay, rules::Interfaces::Any));
+        let optional = features.tcp_listener.map(Accept::tcp_listener).into_iter().chain(native).chain(add_on);
         let optional = optional.chain(rules::service_proxy().into_iter().filter(|_| has_service_proxy));
         let all = || rules::required(overlay).into_iter().chain(optional).collect();
         let rules = if self.enabled { all() } else { Vec::new() };

@@ -86,13 +86,7 @@ pub(super) fn service_proxy() -> [Accept; 2] {
 /// host is exposed. The host's other addresses stay under the host's policy.
 pub(super) fn required(overlay: &Overlay) -> Vec<Accept> {
     let mut rules = fixed();
-    for server in &overlay.dns {
-        for protocol in ["udp", "tcp"] {
-            let destination = (!server.ip().is_unspecified()).then(|| server.ip().into());
-            let port = Some((protocol, server.port()));
-            rules.push(Accept { destination, port, ..Accept::all(INPUT, Interfaces::In(POD_LINK_PREFIX)) });
-        }
-    }
+    rules.extend(dns(overlay, Interfaces::In(POD_LINK_PREFIX)));
     for own in [overlay.own4.map(IpAddr::from), overlay.own6.map(IpAddr::from)].into_iter().flatten() {
         rules.extend(INTERFACE_PREFIXES.map(|prefix| Accept::input(prefix, own.into())));
     }
@@ -110,6 +104,19 @@ pub(super) fn native_routing(overlay: &Overlay) -> Vec<Accept> {
         rules.push(Accept { port: Some(("udp", PROBE_PORT)), ..to_range(OUTPUT) });
         let sources = overlay.ranges().filter(|source| source.addr().is_ipv4() == range.addr().is_ipv4());
         rules.extend(sources.map(|source| Accept { source: Some(source), ..to_range(FORWARD) }));
+    }
+    rules
+}
+
+/// Queries to the DNS server, which checks its clients itself.
+pub(super) fn dns(overlay: &Overlay, interfaces: Interfaces) -> Vec<Accept> {
+    let mut rules = Vec::new();
+    for server in &overlay.dns {
+        for protocol in ["udp", "tcp"] {
+            let destination = (!server.ip().is_unspecified()).then(|| server.ip().into());
+            let port = Some((protocol, server.port()));
+            rules.push(Accept { destination, port, ..Accept::all(INPUT, interfaces) });
+        }
     }
     rules
 }

@@ -102,6 +102,8 @@ pub(super) struct History {
     pub(super) endpoints: Vec<Endpoint>,
     /// The addresses that were found on the interfaces of pods.
     pub(super) held: BTreeSet<(IpAddr, EndpointId)>,
+    /// The aliases of `10.32.0.0` in the first and in the second mesh, if there are two.
+    pub(super) aliases: Vec<IpAddr>,
     pub(super) flows: Vec<(Flow, Vec<Attempt>)>,
     pub(super) arrivals: Vec<Arrival>,
     /// The markers that were readable on the underlay.

@@ -44,6 +44,7 @@ struct Services {
 pub(super) fn configure(builder: Builder, lab: &str, plan: &Plan, number: u16) -> Result<Builder> {
     let directory = LabName::new(lab)?.directory().join(format!("h{number}"));
     let builder = builder.daemon(number, &directory.join(INSTALLED).join("meshd"));
+    let builder = if plan.is_separate(number) { builder.secret(number, &"2".repeat(64)) } else { builder };
     if !plan.steps.iter().any(|step| step.host == number && matches!(step.action, Action::StepClockHours(_))) {
         return Ok(builder);
     }
@@ -103,7 +104,8 @@ impl<'a> Node<'a> {
             format!("--ip-family {:?}", plan.pods).to_lowercase(),
             format!("--datapath-workers {}", if plan.has(Feature::Workers) { 4 } else { 1 }),
         ];
-        for hub in HUBS.into_iter().filter(|hub| *hub != number).filter_map(HostNumber::new) {
+        let hubs = if plan.is_separate(number) { plan.ring_of(number) } else { HUBS.to_vec() };
+        for hub in hubs.into_iter().filter(|hub| *hub != number).filter_map(HostNumber::new) {
             let address = if plan.underlay == Family::Ipv6 {
                 format!("[{}]", hub.address6())
             } else {
@@ -119,6 +121,7 @@ impl<'a> Node<'a> {
             flags.push(format!("--{}-route {LAN_PREFIXES}", if is_hub { "advertise" } else { "accept" }));
         }
         let switches = [
+            (plan.is_add_on(number), "--add-on"),
             (own.allows_plaintext, "--encryption off"),
             (own.allows_plaintext && plan.has(Feature::NativeRouting), "--native-routing"),
             (plan.has(Feature::NodeEncryption), "--node-encryption"),

@@ -93,6 +93,10 @@ pub(super) enum Cluster {
     First,
     SharedRange,
     OwnRange,
+    /// Another mesh with the same range, so that both need an alias.
+    Connected,
+    /// The same, with the pods of another CNI.
+    AddOn,
 }
 
 impl Feature {
@@ -150,8 +154,47 @@ impl Plan {
             let host = HostPlan { cluster, released: released == Some(number), ..plan.generate_host(random, number) };
             plan.hosts.push(host);
         }
+        if size >= 4 && second != Cluster::First && !seed.is_multiple_of(2) {
+            plan.separate(if second == Cluster::OwnRange { Cluster::AddOn } else { Cluster::Connected });
+        }
         plan.steps = schedule::generate(random, &plan, seconds);
         plan
+    }
+
+    /// Makes the last two hosts a mesh of their own, without the features that do not span meshes.
+    fn separate(&mut self, cluster: Cluster) {
+        use Feature::{Exports, NativeRouting, NodeEncryption, Policy, Vxlan, Workers};
+        let is_add_on = cluster == Cluster::AddOn;
+        self.features.retain(|it| {
+            matches!(it, Vxlan | NativeRouting | Exports | Workers)
+                || !is_add_on && matches!(it, Policy | NodeEncryption)
+        });
+        let first = self.hosts.len() - 2;
+        for (index, host) in self.hosts.iter_mut().enumerate() {
+            host.released = false;
+            if index == first || host.uplink == Uplink::WithoutUdp {
+                host.uplink = Uplink::Public;
+            }
+            if index >= first {
+                host.cluster = cluster;
+                host.allows_plaintext &= !is_add_on;
+                // The other CNI would have to open it for traffic between its own pods.
+                host.firewall.take_if(|_| is_add_on);
+            }
+        }
+    }
+
+    /// Whether a host belongs to the second of two connected meshes.
+    pub(super) fn is_separate(&self, number: u16) -> bool {
+        matches!(self.host(number).cluster, Cluster::Connected | Cluster::AddOn)
+    }
+
+    pub(super) fn is_add_on(&self, number: u16) -> bool {
+        self.host(number).cluster == Cluster::AddOn
+    }
+
+    pub(super) fn share_mesh(&self, one: Option<u16>, other: Option<u16>) -> bool {
+        one.zip(other).is_none_or(|(one, other)| self.is_separate(one) == self.is_separate(other))
     }
 
     fn generate_host(&self, random: &mut Rng, number: u16) -> HostPlan {
@@ -205,7 +248,7 @@ impl Plan {
 
     /// The hosts that allocate from the same range as `number`, including it.
     pub(super) fn ring_of(&self, number: u16) -> Vec<u16> {
-        let has_own_range = |number| self.host(number).cluster == Cluster::OwnRange;
+        let has_own_range = |number| self.host(number).cluster == Cluster::OwnRange || self.is_separate(number);
         self.numbers().filter(|other| has_own_range(*other) == has_own_range(number)).collect()
     }
 

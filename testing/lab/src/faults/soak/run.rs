@@ -190,6 +190,12 @@ impl<'a> Run<'a> {
         for node in &self.nodes {
             node.host.meshctl(&["status", "--wait"])?;
         }
+        if let Some(second) = self.plan.numbers().find(|number| self.plan.is_separate(*number)) {
+            let hosts = [1, second].map(|number| self.node(number).host);
+            hosts[1].connect_mesh(hosts[0])?;
+            let aliases = hosts.iter().map(|host| host.alias_of([10, 32, 0, 0].into())).collect::<Result<_>>()?;
+            self.recorder.history().aliases = aliases;
+        }
         if self.plan.has(Feature::Pools) {
             self.node(1).host.meshctl(&["pool", "create", POOL, "10.39.7.0/24", "--isolated"])?;
         }

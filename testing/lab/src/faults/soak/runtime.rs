@@ -37,6 +37,8 @@ struct Actual {
     is_powered: bool,
     /// Part of each pod's name, because a runtime never reuses a sandbox.
     boots: u32,
+    /// Numbers the pods of another CNI.
+    created: u8,
     server: Option<Workload>,
     pods: BTreeMap<String, (Pod, Workload)>,
     /// Sandboxes that still need a CNI DEL, with their pods if those ever ran.
@@ -111,6 +113,7 @@ impl<'a> Runtime<'a> {
     pub(super) fn reconcile(&self) -> Result<()> {
         let actual = &mut *lock(&self.actual);
         if !actual.is_powered {
+            self.report(actual);
             return Ok(());
         }
         let mut wanted = self.want(|wanted| wanted.clone());
@@ -122,6 +125,7 @@ impl<'a> Runtime<'a> {
             workload.record_addresses(addresses_in(pod.namespace())?);
             actual.terminating.insert(pod.name().to_owned(), Some(pod));
         }
+        self.report(actual);
         self.start_server(actual)?;
         if let Some((pod, workload)) = actual.pods.get(&self.main_pod()) {
             self.update_offers(pod, workload, &wanted)?;
@@ -139,6 +143,27 @@ impl<'a> Runtime<'a> {
         Ok(())
     }
 
+    /// In add-on mode, reports the pods as `mesh-cluster` does. A failure shows as missing traffic.
+    fn report(&self, actual: &Actual) {
+        if self.plan.is_add_on(self.number()) {
+            let _ = self.host.report_external(actual.pods.values().map(|(pod, _)| pod));
+        }
+    }
+
+    /// Returns the pod and its mesh addresses.
+    fn create_external(&self, actual: &mut Actual, name: &str) -> Result<(Pod, Vec<IpAddr>)> {
+        let is_used = |index: &u8| {
+            actual.pods.values().any(|(pod, _)| pod.addresses()[0].to_string().ends_with(&format!(".{index}")))
+        };
+        actual.created = (actual.created + 1..u8::MAX).chain(1..).find(|index| !is_used(index)).unwrap_or_default();
+        let pod = self.host.external_pod(name, actual.created)?;
+        let reported = self.host.report_external(actual.pods.values().map(|(pod, _)| pod).chain([&pod]));
+        match reported.and_then(|()| self.host.leased_to(&pod)) {
+            Ok(addresses) => Ok((pod, addresses)),
+            Err(error) => meshwork_sys::netns::remove(pod.namespace().name()).map_err(Into::into).and(Err(error)),
+        }
+    }
+
     fn create(&self, actual: &mut Actual, name: String, role: Role) -> Result<()> {
         let padding = (0..self.plan.extra_labels)
             .map(|it| json!({ "key": format!("{it:063}"), "value": format!("{name:0<63}") }));
@@ -151,21 +176,24 @@ impl<'a> Runtime<'a> {
             args["floating"] = json!([FLOATING]);
         }
         let (sandbox, started) = (format!("{name}-{}", actual.boots), self.recorder.now());
-        let pod = Pod::attach(
-            self.lab.name(),
-            self.host.number(),
-            &sandbox,
-            self.host.cni().with_args(json!({ "cni": args })),
-        );
+        let pod = if self.plan.is_add_on(self.number()) {
+            self.create_external(actual, &sandbox)
+        } else {
+            let cni = self.host.cni().with_args(json!({ "cni": args }));
+            Pod::attach(self.lab.name(), self.host.number(), &sandbox, cni).map(|pod| {
+                let addresses = pod.addresses().to_vec();
+                (pod, addresses)
+            })
+        };
         let attempt =
             Attempt { time: started..self.recorder.now(), error: pod.as_ref().err().map(ToString::to_string) };
         self.recorder.history().creations.entry((self.number(), sandbox.clone())).or_default().push(attempt);
-        let Ok(pod) = pod else {
+        let Ok((pod, addresses)) = pod else {
             actual.terminating.insert(sandbox, None);
             return Ok(());
         };
         actual.terminating.remove(&sandbox);
-        let endpoint = self.endpoint(sandbox, role, pod.addresses().to_vec());
+        let endpoint = self.endpoint(sandbox, role, addresses);
         self.recorder.log(format_args!("{endpoint} runs with {:?}", endpoint.addresses));
         let workload = Workload::start(self.plan, self.recorder, pod.namespace(), endpoint)?;
         workload.record_addresses(addresses_in(pod.namespace())?);

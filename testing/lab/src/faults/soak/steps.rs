@@ -234,7 +234,9 @@ impl Run<'_> {
     /// A machine that joins during a rotation is cut off, so the next change of membership waits for its end.
     fn await_one_secret(&self, step: &Step, except: Option<u16>) -> Result<()> {
         self.insist(step, || {
-            let members = self.nodes.iter().filter(|node| Some(node.number()) != except);
+            let members = self.nodes.iter().filter(|node| {
+                Some(node.number()) != except && self.plan.share_mesh(Some(node.number()), Some(step.host))
+            });
             match members.map(|node| node.secret()).collect::<Result<BTreeSet<_>>>()?.len() {
                 1 => Ok(()),
                 count => Err(Error::Unproven(format!("the hosts have {count} different secrets"))),

@@ -3,6 +3,7 @@
 
 mod annotations;
 mod conformance;
+mod connected;
 mod cross_cloud;
 mod delivery;
 mod diagnostics;

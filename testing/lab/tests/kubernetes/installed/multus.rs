@@ -5,7 +5,7 @@ use std::path::Path;
 
 use meshwork_api::model::{Leases, Status};
 use meshwork_image::Layer;
-use meshwork_lab::Lab;
+use meshwork_lab::{Host, Lab};
 use serde_json::{Value, json};
 
 use super::annotations::{
@@ -22,7 +22,7 @@ const REQUESTED: &str = "10.244.201.50";
 
 /// Expects the pool `web` and the pod `client`.
 pub(super) fn is_supported(cluster: &Cluster<'_>, lab: &Lab) {
-    install(cluster, lab);
+    install(cluster, &lab.hosts()[..2]);
     cluster.shell(&shell_blocks("docs/guides/multus.md", "Add a network")[..1]);
     let reserved = format!("meshwork/reserved-ips={REQUESTED},10.244.77.20");
     cluster.kubectl(&[
@@ -78,24 +78,24 @@ pub(super) fn is_supported(cluster: &Cluster<'_>, lab: &Lab) {
     }
 }
 
-fn install(cluster: &Cluster<'_>, lab: &Lab) {
+pub(super) fn install(cluster: &Cluster<'_>, nodes: &[Host]) {
     let programs = [("multus", "/usr/src/multus-cni/bin/multus"), ("thin_entrypoint", "/thin_entrypoint")];
     let layer = programs.into_iter().fold(Layer::default(), |layer, (name, path)| {
         layer.program(Path::new("/"), &tools::bin("multus").join(name), path).unwrap()
     });
     let archive = images::archive("multus.tar");
     images::write(IMAGE, layer, &["/thin_entrypoint"], &archive);
-    lab.hosts()[..2].iter().for_each(|host| ctr(host, "images", &["import", archive.to_str().unwrap()]));
+    nodes.iter().for_each(|host| ctr(host, "images", &["import", archive.to_str().unwrap()]));
     let upstream = fs::read_to_string(tools::share("multus", "deployments").join("multus-daemonset.yml")).unwrap();
     // The init container installs a further plugin that is not built. The main container copies Multus too.
     let (start, init) = upstream.split_once("      initContainers:").unwrap();
     let upstream = format!("{start}{}", &init[init.find("      terminationGracePeriodSeconds:").unwrap()..]);
     // The nodes' files are in memory, so the copied binary counts towards the container's limit.
     let manifest = upstream.replace("ghcr.io/k8snetworkplumbingwg/multus-cni:snapshot", IMAGE).replace("50Mi", "300Mi");
-    let file = lab.host(1).directory().join("multus.yaml");
+    let file = nodes[0].directory().join("multus.yaml");
     fs::write(&file, manifest).unwrap();
     cluster.kubectl(&["apply", "-f", file.to_str().unwrap()]);
-    for host in &lab.hosts()[..2] {
+    for host in nodes {
         let config = host.directory().join("root/etc/cni/net.d/00-multus.conflist");
         wait_for(cluster, "the configuration of Multus", || config.exists());
         // This release puts brackets around an IPv4 address, which the Go that builds it here rejects.
@@ -105,7 +105,7 @@ fn install(cluster: &Cluster<'_>, lab: &Lab) {
 }
 
 /// The addresses that Multus reports for an interface.
-fn addresses(cluster: &Cluster<'_>, pod: &str, interface: &str) -> Vec<String> {
+pub(super) fn addresses(cluster: &Cluster<'_>, pod: &str, interface: &str) -> Vec<String> {
     let path = r"jsonpath={.metadata.annotations.k8s\.v1\.cni\.cncf\.io/network-status}";
     let networks: Vec<Value> = serde_json::from_str(&cluster.kubectl(&["get", "pod", pod, "-o", path])).unwrap();
     let network = networks.iter().find(|network| network["interface"] == interface);

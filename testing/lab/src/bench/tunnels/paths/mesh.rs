@@ -57,7 +57,7 @@ pub(super) struct Mesh {
 impl Mesh {
     pub(super) fn up(variant: &Variant, row: Row) -> Result<Self> {
         let (hosts, flags): (u16, &[&str]) = match row {
-            Row::Encrypted | Row::RoundTrip => (2, &[]),
+            Row::Encrypted | Row::RoundTrip | Row::Translated => (2, &[]),
             Row::SameNode | Row::Service | Row::Connections => (1, &[]),
             Row::Vxlan => (2, &["--encryption", "off"]),
             Row::Native => (2, native::FLAGS),
@@ -69,7 +69,7 @@ impl Mesh {
                 builder = builder.environment(host, name, value);
             }
         }
-        let lab = builder.up()?;
+        let lab = if row == Row::Translated { connected(builder)? } else { builder.up()? };
         // The builder replaces only the daemon. These handles also use the variant's plugin and controller.
         let [first, last] = [1, hosts]
             .map(|host| Host::new(lab.name(), lab.host(host).number(), variant.binaries.clone(), Settings::default()));
@@ -78,6 +78,8 @@ impl Mesh {
         if row == Row::Native {
             native::announce(&lab, &first, (&last, &server))?;
             native::announce(&lab, &last, (&first, &client))?;
+        } else if row == Row::Translated {
+            ends.address = last.alias_of(ends.address)?;
         } else if row == Row::Service {
             ends.address = export(&first, ends.address)?;
             controller = Some(enforce_policies(&first, &client, &server)?);
@@ -93,6 +95,8 @@ impl Mesh {
         let kind = match self.row {
             Row::Native => return native::wait_for((one, client), (two, server), HOST_LINK),
             Row::Vxlan => PathKind::Vxlan,
+            // Connected meshes have no other path.
+            Row::Translated => return Ok(()),
             _ => PathKind::Direct,
         };
         switching::wait_for(one, two, server, kind)?;
@@ -109,6 +113,17 @@ impl Mesh {
         drop(self.controller);
         self.lab.down()
     }
+}
+
+/// Two meshes of one host each.
+fn connected(builder: crate::Builder) -> Result<Lab> {
+    let lab = builder.begins(2, &[]).secret(2, &"2".repeat(64)).without_daemons()?;
+    for host in lab.hosts() {
+        host.start()?;
+        host.meshctl(&["status", "--wait"])?;
+    }
+    lab.host(1).connect_mesh(lab.host(2))?;
+    Ok(lab)
 }
 
 /// Exports a service and returns its virtual IP.

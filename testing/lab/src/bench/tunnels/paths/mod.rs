@@ -59,6 +59,8 @@ pub struct Options {
 enum Row {
     /// One encrypted stream, against Tailscale's wireguard-go.
     Encrypted,
+    /// One stream between connected meshes with the same range, against one within a mesh.
+    Translated,
     /// Encrypted TCP request/response, against static VXLAN.
     RoundTrip,
     /// One stream within a node, against a bridge.
@@ -91,7 +93,14 @@ pub fn run(options: &Options) -> Result<()> {
     let (plain_name, mut results) = (companion(&options.name, "base")?, Vec::new());
     for &row in Row::value_variants().iter().filter(|row| options.only.is_empty() || options.only.contains(row)) {
         say!("measuring {}", row.label());
-        let (meshes, plain) = ([Mesh::up(&first, row)?, Mesh::up(&second, row)?], plain_lab(&plain_name)?);
+        let other = match row {
+            Row::Translated => Mesh::up(
+                &Variant { name: second.name.clone(), binaries: first.binaries.clone(), setting: None },
+                Row::Encrypted,
+            ),
+            _ => Mesh::up(&second, row),
+        };
+        let (meshes, plain) = ([Mesh::up(&first, row)?, other?], plain_lab(&plain_name)?);
         results.push((row, row.compare(options, &meshes, &plain)?));
         if row != Row::Connections && options.compare.is_none() && !meshes[0].has_used_cache()? {
             return Err(Error::Unproven(
@@ -134,7 +143,7 @@ impl Row {
             Self::SameNode => against(Some(bridge::direct(plain.host(1))?)),
             Self::Service => against(Some(bridge::through_dnat(plain.host(1))?)),
             Self::Native => against(Some(native::plain_routing(plain, [1, 2])?)),
-            Self::Connections => against(None),
+            Self::Connections | Self::Translated => against(None),
         }
     }
 

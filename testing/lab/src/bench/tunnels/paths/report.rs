@@ -36,6 +36,7 @@ impl Row {
     pub(super) const fn label(self) -> &'static str {
         match self {
             Self::Encrypted => "encrypted, Gbit/s",
+            Self::Translated => "encrypted with aliases, Gbit/s",
             Self::RoundTrip => "encrypted request/response, µs",
             Self::SameNode => "same node, Gbit/s",
             Self::Service => "same node with Service and policy, Gbit/s",
@@ -48,6 +49,7 @@ impl Row {
     fn cells(self, rounds: &[Round], second: &str) -> [String; 9] {
         let (against, baseline, bound) = match self {
             Self::Encrypted => ("Tailscale's wireguard-go", BASELINE, 2.0),
+            Self::Translated => ("untranslated", SECOND, 0.9),
             Self::RoundTrip => ("static VXLAN", BASELINE, 1.8),
             Self::SameNode => ("bridge", BASELINE, 1.1),
             Self::Service => ("bridge with DNAT", BASELINE, 1.1),
@@ -59,8 +61,12 @@ impl Row {
         let ratio = |to: usize| quartiles(rounds, |round| Some(round[FIRST]? / round[to]?));
         let target = if self == Self::RoundTrip { Target::at_most } else { Target::at_least };
         let [label, result, bound, verdict] = target(self.label(), ratio(baseline), bound).row();
-        let gain = shown(ratio(SECOND), 3);
-        [label, against.into(), median(FIRST), median(baseline), result, bound, verdict, median(SECOND), gain]
+        let [other, gain] = if self == Self::Translated {
+            ["–"; 2].map(String::from)
+        } else {
+            [median(SECOND), shown(ratio(SECOND), 3)]
+        };
+        [label, against.into(), median(FIRST), median(baseline), result, bound, verdict, other, gain]
     }
 }
 

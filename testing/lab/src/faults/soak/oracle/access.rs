@@ -79,7 +79,9 @@ pub(super) fn plaintext(plan: &Plan, history: &History) -> Vec<Violation> {
         // An address can have moved to another host by the time of a retransmission.
         let mut arrivals = history.arrivals.iter().filter(|arrival| arrival.marker == *marker);
         let is_permitted = is_outside(history, to, marker.sent)
-            || allows(from.host) && (allows(to.host) || arrivals.any(|it| allows(history.endpoints[it.receiver].host)));
+            || allows(from.host)
+                && plan.share_mesh(from.host, to.host)
+                && (allows(to.host) || arrivals.any(|it| allows(history.endpoints[it.receiver].host)));
         (!is_permitted).then(|| (format!("{} was readable on the underlay", history.describe(flow)), marker.sent))
     });
     let mut violations = summarize(Check::Encryption, leaked);

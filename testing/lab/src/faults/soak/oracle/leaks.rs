@@ -40,11 +40,11 @@ pub(crate) struct Inventory {
     pub(crate) listing: String,
 }
 
-pub(super) fn duplicates(history: &History) -> Vec<Violation> {
+pub(super) fn duplicates(plan: &Plan, history: &History) -> Vec<Violation> {
     let pairs = history.held.iter().flat_map(|&(address, later)| {
         history.held.range((address, 0)..(address, later)).filter_map(move |&(_, earlier)| {
             let [one, other] = [earlier, later].map(|id| &history.endpoints[id]);
-            overlap(&one.life, &other.life)
+            (overlap(&one.life, &other.life) && plan.share_mesh(one.host, other.host))
                 .then(|| Check::Addresses.at(other.life.start, format!("{one} and {other} both hold {address}")))
         })
     });
@@ -81,15 +81,16 @@ fn addresses(plan: &Plan, history: &History, before: &Inventory, after: &Invento
     let expected = BTreeSet::from_iter(pods.iter().flat_map(|(_, pod)| pod.addresses.clone()));
     let routed = &after.routed - &[FLOATING.into()].into();
     for (what, actual) in [("leases", &after.leased), ("routes", &routed)] {
-        if *actual != expected {
+        if *actual != expected && (what == "leases" || !plan.is_add_on(after.host)) {
             found.push(format!("{what} {actual:?}, but its pods have {expected:?}"));
         }
     }
-    if after.pod_links != pods.len() {
+    if after.pod_links != if plan.is_add_on(after.host) { 0 } else { pods.len() } {
         found.push(format!("has {} links for {} pods", after.pod_links, pods.len()));
     }
     for address in &after.own {
-        if all.iter().flat_map(|it| it.own.iter().chain(&it.leased)).filter(|it| *it == address).count() > 1 {
+        let mesh = all.iter().filter(|it| plan.share_mesh(Some(it.host), Some(after.host)));
+        if mesh.flat_map(|it| it.own.iter().chain(&it.leased)).filter(|it| *it == address).count() > 1 {
             found.push(format!("shares its overlay address {address}"));
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn judge(plan: &Plan, history: &History, mut violations: Vec<Violatio
     violations.extend(history.incidents.iter().map(|(time, what)| Check::Recovery.at(*time, what.clone())));
     violations.extend(access::plaintext(plan, history));
     violations.extend(access::forbidden_arrivals(history));
-    violations.extend(leaks::duplicates(history));
+    violations.extend(leaks::duplicates(plan, history));
     violations.extend(health::silent_outages(plan, history));
     violations.extend(health::wrong_traces(plan, history));
     violations.sort_by(|one, other| one.time.total_cmp(&other.time));
