@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use meshwork_api::fault::{Fault, code};
@@ -16,7 +17,7 @@ use crate::datapath::kernel::is_ours;
 use crate::ipam::allocator::View;
 use crate::membership::Mesh;
 use crate::services::exports::HOST;
-use crate::support::external_key;
+use crate::support::{external_key, runtime_files};
 
 /// The kinds of interface behind which a local pod can be. Tunnels and physical interfaces lead to other machines.
 const LOCAL_KINDS: [&str; 6] = ["veth", "bridge", "netkit", "ipvlan", "macvlan", "openvswitch"];
@@ -33,19 +34,35 @@ pub(crate) struct AddOn {
     offer: Option<(String, Vec<ExportedService>)>,
     failure: Option<String>,
     reported_at: Instant,
+    /// The runtime file to create with the first report since the boot. Until then, other pods may have the stored addresses.
+    awaited_report: Option<PathBuf>,
 }
 
 impl AddOn {
-    pub(crate) const fn new(now: Instant) -> Self {
-        Self { pods: BTreeMap::new(), unrouted: BTreeMap::new(), offer: None, failure: None, reported_at: now }
+    pub(crate) fn new(now: Instant, socket: &Path) -> Self {
+        let awaited_report = Some(runtime_files::beside(socket, "external")).filter(|path| !path.exists());
+        Self {
+            pods: BTreeMap::new(),
+            unrouted: BTreeMap::new(),
+            offer: None,
+            failure: None,
+            reported_at: now,
+            awaited_report,
+        }
     }
 
     pub(crate) fn reported(&mut self, now: Instant, failure: Option<String>) {
         (self.reported_at, self.failure) = (now, failure);
+        if let Some(Err(error)) = self.awaited_report.take().map(|path| std::fs::write(path, b"")) {
+            tracing::warn!(%error, "failed to write a runtime file; after a restart, pods will wait for the next report");
+        }
     }
 
     /// Finds the interface of each leased pod. Returns whether anything changed.
     pub(crate) fn update(&mut self, now: Instant, view: &View, host: &[IpAddr], netlink: &mut Netlink) -> bool {
+        if self.awaited_report.is_some() {
+            return false;
+        }
         let links = match local_links(netlink, host.first()) {
             Ok(links) => links,
             Err(error) => {
@@ -65,6 +82,10 @@ impl AddOn {
         self.pods != before
     }
 
+    pub(crate) const fn pods(&self) -> &BTreeMap<IpAddr, ExternalPod> {
+        &self.pods
+    }
+
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.pods.keys().copied()
     }
@@ -74,7 +95,7 @@ impl AddOn {
             terms.local.external_ranges.iter().flat_map(|own| terms.routed_ranges().map(|remote| (*own, remote)))
         });
         let untranslated = pairs.filter(|(own, remote)| own.max_prefix_len() == remote.max_prefix_len()).collect();
-        AddOnTraffic { pods: self.pods.clone(), untranslated }
+        AddOnTraffic { pods: self.pods.clone(), untranslated, siblings: mesh.siblings().collect() }
     }
 
     /// Replaces the pods' own addresses with their mesh addresses.

@@ -55,6 +55,9 @@ pub(crate) struct DisconnectArguments {
     /// kubectl context of the other cluster, which is changed too; repeatable; only in `kubectl meshwork`
     #[arg(long, alias = "to", value_name = "CONTEXT", value_delimiter = ',')]
     pub(crate) from: Vec<String>,
+    /// Do not block the other side's ranges for an hour; pods that still send to them then do so unencrypted
+    #[arg(long)]
+    pub(super) release: bool,
     #[command(flatten)]
     pub(super) consent: Consent,
 }

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use ipnet::IpNet;
 use meshwork_api::connection::{ConnectRequest, ConnectedCluster, Offer, PlanOptions, Profile, Terms, plan};
 use meshwork_api::credentials::TokenRequest;
 use meshwork_credentials::address::only_private;
@@ -67,6 +68,11 @@ pub(crate) fn connect(
     let steps = plan_steps(local, others, arguments).context("cannot connect the clusters")?;
     print(global.output, &Vec::from_iter(steps.iter().map(|step| &step.terms)), |_, _| table(local, &steps))?;
     let dns = dns_changes([local].into_iter().chain(others.iter().copied()), true, &arguments.consent);
+    let mut ranges =
+        steps.iter().flat_map(|step| step.terms.local.visible_ranges().chain(step.terms.remote.visible_ranges()));
+    if ranges.any(|range| matches!(range, IpNet::V4(range) if range.addr().octets()[0] >= 240)) {
+        say("a policy that allows everything except the private ranges must also except 240.0.0.0/4");
+    }
     if arguments.dry_run {
         dns.iter().for_each(|change| say(&format!("would {}", change.description)));
         return Ok(());
@@ -130,8 +136,12 @@ fn plan_steps<'a>(
                 terms.remote.name
             ));
         }
-        if matches!(remote, Remote::Site(_)) && stored.iter().flatten().all(|it| it.reachable == 0) {
-            (terms.local.addresses, terms.remote.addresses) = (own.addresses.clone(), profile.addresses);
+        if !arguments.address.is_empty() {
+            terms.remote.addresses.clone_from(&arguments.address);
+        }
+        if !is_stored(&terms, &stored) {
+            check_replacement(own.clone(), &terms)?;
+            check_replacement(profile, &terms.mirrored())?;
         }
         let mut planned = ConnectedCluster::default();
         planned.terms = terms.clone();
@@ -139,6 +149,19 @@ fn plan_steps<'a>(
         steps.push(Step { remote, terms, stored });
     }
     Ok(steps)
+}
+
+fn is_stored(terms: &Terms, stored: &[Option<ConnectedCluster>; 2]) -> bool {
+    matches!(stored, [Some(own), Some(other)] if own.id == other.id && own.terms == *terms)
+}
+
+/// A stored half must not be removed unless the mesh will accept its replacement.
+fn check_replacement(mut profile: Profile, terms: &Terms) -> anyhow::Result<()> {
+    profile.connections.retain(|it| it.terms.remote.mesh != terms.remote.mesh);
+    if let Some(obstacle) = profile.obstacles.first() {
+        bail!("in cluster {}, {}", sanitize(&profile.cluster), sanitize(obstacle));
+    }
+    Ok(profile.accepts(terms)?)
 }
 
 fn table(local: &dyn Site, steps: &[Step<'_>]) -> String {
@@ -157,12 +180,14 @@ fn table(local: &dyn Site, steps: &[Step<'_>]) -> String {
 }
 
 fn apply(local: &dyn Site, Step { remote, terms, stored }: &Step<'_>) -> anyhow::Result<()> {
-    if matches!(stored, [Some(own), Some(other)] if own.id == other.id && own.terms == *terms) {
+    if is_stored(terms, stored) {
         return Ok(());
     }
     // A stored half's secret cannot be read back, so it is replaced.
     let replace = |site: &dyn Site, stored: &Option<ConnectedCluster>, request: &ConnectRequest, terms| {
-        stored.iter().try_for_each(|it| site.send(Call::Disconnect(it.terms.remote.name.clone())).map(drop))?;
+        stored.iter().try_for_each(|it| {
+            site.send(Call::Disconnect { name: it.terms.remote.name.clone(), release: false }).map(drop)
+        })?;
         let mut request = Box::new(request.clone());
         request.terms = terms;
         site.send(Call::Connect(request)).map(drop)
@@ -227,7 +252,7 @@ pub(crate) fn disconnect(
         ),
     }
     for (site, name) in removals {
-        site.send(Call::Disconnect(name.clone()))?;
+        site.send(Call::Disconnect { name: name.clone(), release: arguments.release })?;
         say(&format!("disconnected {} from {name}", site.label()));
     }
     let mut alone = Vec::new();

@@ -7,7 +7,7 @@ use anyhow::Context;
 use meshwork_api::client::{Client, ClientError};
 use meshwork_api::connection::{ConnectRequest, Offer, Profile};
 use meshwork_api::credentials::TokenRequest;
-use meshwork_api::model::ClusterName;
+use meshwork_api::model::Peer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ pub(crate) enum Call {
     Offer(TokenRequest),
     Inspect(Offer),
     Connect(Box<ConnectRequest>),
-    Disconnect(String),
+    Disconnect { name: String, release: bool },
 }
 
 /// A change to a cluster's DNS server.
@@ -78,9 +78,21 @@ impl Site for Client {
             Call::Offer(request) => self.post("/v1/clusters/offer", &request)?,
             Call::Inspect(offer) => patient.post("/v1/clusters/inspect", &offer)?,
             Call::Connect(request) => patient.post("/v1/clusters/connect", &request)?,
-            Call::Disconnect(name) => self.post("/v1/clusters/disconnect", &ClusterName { name })?,
+            Call::Disconnect { name, release } => {
+                self.post("/v1/clusters/disconnect", &json!({ "name": name, "release": release }))?
+            }
         })
     }
+}
+
+/// Drops the nodes of connected meshes. An older daemon has no profile, and no connections.
+pub(crate) fn own_mesh(client: &Client, mut peers: Vec<Peer>) -> Vec<Peer> {
+    if peers.windows(2).any(|pair| pair[0].cluster != pair[1].cluster)
+        && let Ok(profile) = client.get::<Profile>("/v1/clusters/profile")
+    {
+        peers.retain(|peer| !profile.connections.iter().any(|it| it.terms.remote.includes(&peer.cluster)));
+    }
+    peers
 }
 
 /// The node's end of a call from the plugin.

@@ -3,6 +3,8 @@
 use meshwork_api::client::Client;
 use meshwork_api::model::{Peer, PeerState, Peers};
 
+use crate::connection::site::own_mesh;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) name: String,
@@ -18,7 +20,7 @@ pub(super) struct Selection {
 
 /// The named nodes, or all of them with the local cluster first, or else the local node.
 pub(super) fn select(client: &Client, names: &[String], all: bool) -> anyhow::Result<Selection> {
-    let Peers { mut peers, .. } = client.get("/v1/peers")?;
+    let mut peers = own_mesh(client, client.get::<Peers>("/v1/peers")?.peers);
     peers.retain(|peer| peer.state != PeerState::Removed || peer.is_self);
     let cluster = peers.iter().find(|peer| peer.is_self).map(|peer| peer.cluster.clone()).unwrap_or_default();
     peers.sort_by_key(|peer| peer.cluster != cluster);

@@ -7,13 +7,14 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 use meshwork_api::client::Client;
-use meshwork_api::connection::Profile;
 use meshwork_api::model::{
     Connection, ConnectionState, Connections, DEFAULT_PORT, Direction, Peer, PeerState, Peers, PeersReport,
     StatusReport,
 };
 use meshwork_credentials::address::{Scope, ip_of, is_private, only_private};
 use meshwork_identity::MAX_MEMBERS;
+
+use crate::connection::site::own_mesh;
 
 const MAX_TCP_LISTENERS: usize = 3;
 
@@ -55,10 +56,7 @@ pub(crate) fn of_mesh(client: &Client, report: &StatusReport) -> anyhow::Result<
         (client.get("/v1/peers")?, client.get("/v1/connections")?);
     // A token outlives workers, and the cloud gives their addresses to other machines.
     peers.retain(|peer| peer.is_self || ephemeral.iter().all(|worker| worker.id != peer.id));
-    // A connected mesh's nodes cannot serve this one's tokens. An older daemon has no profile, and no connections.
-    if let Some(profile) = client.get::<Profile>("/v1/clusters/profile").ok().filter(|it| !it.connections.is_empty()) {
-        peers.retain(|peer| profile.names.contains(&peer.cluster));
-    }
+    let peers = own_mesh(client, peers);
     let listeners = report.tcp_fallback.as_ref().map(|fallback| fallback.listeners.clone()).unwrap_or_default();
     Ok(with_tcp_listeners(ranked(&peers, &connections), listeners))
 }

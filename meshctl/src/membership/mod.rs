@@ -26,6 +26,7 @@ use meshwork_attach::SANDBOX_PREFIX;
 use meshwork_identity::{Invitation, Secret};
 
 use crate::cli::Global;
+use crate::connection::site::own_mesh;
 use crate::output::{print, text_to_stdout};
 use crate::units::sanitize;
 use crate::{drain, install, pods, resolver, table};
@@ -255,7 +256,8 @@ fn purge(global: &Global) -> anyhow::Result<()> {
 
 /// Removes manual attachments and drains the node. Returns false if addresses remain.
 fn detach_and_drain(global: &Global, client: &Client, force: bool) -> anyhow::Result<bool> {
-    let (leases, peers) = (client.get::<Leases>("/v1/pods")?.leases, client.get::<Peers>("/v1/peers")?.peers);
+    let (leases, peers) =
+        (client.get::<Leases>("/v1/pods")?.leases, own_mesh(client, client.get::<Peers>("/v1/peers")?.peers));
     if let Some(obstacle) = obstacle(&leases, &peers).filter(|_| !force) {
         bail!("nothing was detached, because {obstacle}, or use --force");
     }

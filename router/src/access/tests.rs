@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use meshwork_api::connection::Terms;
 use meshwork_api::fault::texts;
 use meshwork_credentials::keychain::Enrollment;
 use meshwork_credentials::status::Presence;
@@ -24,6 +25,7 @@ use crate::config::Settings;
 use crate::dns::zone::{MeshZone, put_records};
 use crate::ipam::feed::AllocatorFeed;
 use crate::ipam::holders::holders;
+use crate::membership::connected::{Announcement, Connected, SideId};
 use crate::membership::keyrings::PeerView;
 use crate::membership::{faults, tokens};
 use crate::testing::{Fixture, identity, node, secrets};
@@ -64,6 +66,8 @@ struct World {
     disk: Snapshot,
     feed: AllocatorFeed,
     granted: usize,
+    /// What the attacker announces as a node of a connected mesh.
+    announcement: Announcement,
 }
 
 fn id(number: u8) -> PeerId {
@@ -106,7 +110,14 @@ impl World {
         };
         let mut ipam = Ipam::restore(config, Snapshot::default(), net.now).unwrap();
         ipam.set_recovery_mode(RecoveryMode::Available);
-        let mut world = Self { net, ipam, disk: Snapshot::default(), feed: AllocatorFeed::default(), granted: 0 };
+        let mut world = Self {
+            net,
+            ipam,
+            disk: Snapshot::default(),
+            feed: AllocatorFeed::default(),
+            granted: 0,
+            announcement: Announcement::default(),
+        };
         world.input(Input::Started);
         world.settle(40);
         assert!(world.lease("pod"));
@@ -173,6 +184,7 @@ impl World {
             };
             gossip.put::<Peers>(now, &(), &PeerRecord { ranges, ..arbitrary }).unwrap();
             gossip.put::<Affiliations>(now, &(), affiliation).unwrap();
+            gossip.put::<Announcements>(now, &(), &self.announcement).unwrap();
         }
         self.settle(2);
         for _ in 0..200 {
@@ -284,6 +296,31 @@ impl World {
         ])
     }
 
+    /// Makes the attacker a node of a connected mesh that has the range of `h1`, with that of cluster b as its alias.
+    fn connect(&mut self) -> SideId {
+        let ranges = serde_json::json!([{ "range": "10.32.0.0/12", "seen_as": RANGE_B }, { "range": "fd4d:6573:6877::/48", "seen_as": "fd4d:6573:6877::/48" }]);
+        let (mut terms, secret) = (Terms::default(), Secret::generate([OF_B; 32]));
+        (terms.remote.name, terms.remote.ranges) = ("far".to_owned(), serde_json::from_value(ranges).unwrap());
+        let side = SideId::new(&secret, &terms);
+        self.announcement.active.insert(side.opposite());
+        let mut record = self.net.mesh.record(id(5)).unwrap().clone();
+        record.ranges.v4 = self.net.mesh.config().range4;
+        self.net.publish::<Peers>(id(5), &(), &record);
+        self.net.publish::<Announcements>(id(5), &(), &self.announcement);
+        self.set_connected(
+            Connected { active: vec![(side, terms)], ..Connected::default() },
+            vec![(side.scope(), secret)],
+        );
+        side
+    }
+
+    fn set_connected(&mut self, connected: Connected, mut limited: Vec<(String, Secret)>) {
+        limited.push(("c".to_owned(), Secret::generate([OF_C; 32])));
+        self.net.mesh.set_connected(self.net.now, connected);
+        self.net.mesh.set_secrets(self.net.now, secrets(MESH).with_limited(limited).unwrap());
+        self.settle(2);
+    }
+
     fn revoke(&mut self, number: u8) {
         self.net.mesh.set_enrollment(Enrollment { revoked: [id(number)].into(), ..Enrollment::default() });
         self.net.mesh.set_secrets(self.net.now, self.net.mesh.trust().secrets().clone());
@@ -323,6 +360,22 @@ fn a_restricted_cluster_changes_nothing_outside_itself() {
         mesh.set_secrets(world.net.now, mesh.trust().secrets().clone());
         world.settle(2);
         assert!(world.net.mesh.gossip().confinement(id(5)).is_some(), "seed {seed}");
+        assert_eq!(differences(&before, &world.outside_b()), BTreeSet::new(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_connected_mesh_with_the_same_range_changes_nothing_outside_its_alias() {
+    for seed in 0..4 {
+        let mut world = World::new(OF_B, true);
+        let (before, side) = (world.outside_b(), world.connect());
+        assert_eq!(world.changes_by_attack(seed), BTreeSet::new(), "seed {seed}");
+        assert!(world.net.mesh.is_active(id(5)), "seed {seed}");
+        match seed % 2 {
+            0 => world.revoke(5),
+            _ => world.set_connected(Connected { removed: [(side, false)].into(), ..Connected::default() }, Vec::new()),
+        }
+        assert!(world.net.mesh.is_unrelated(id(5)), "seed {seed}");
         assert_eq!(differences(&before, &world.outside_b()), BTreeSet::new(), "seed {seed}");
     }
 }

@@ -3,9 +3,9 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use meshwork_api::connection::{ConnectRequest, Offer, Profile};
+use meshwork_api::connection::{ConnectRequest, DisconnectRequest, Offer, Profile};
 use meshwork_api::credentials::TokenRequest;
-use meshwork_api::model::{ClusterName, Done};
+use meshwork_api::model::Done;
 use meshwork_identity::Secret;
 
 use super::Context;
@@ -45,8 +45,9 @@ pub(super) async fn connect(State(context): State<Context>, Body(request): Body<
     .await
 }
 
-pub(super) async fn disconnect(State(context): State<Context>, Body(cluster): Body<ClusterName>) -> Reply<Done> {
-    uninterrupted(async move { Ok(context.credentials()?.rotator().disconnect(&cluster.name).await?) }).await
+pub(super) async fn disconnect(State(context): State<Context>, Body(request): Body<DisconnectRequest>) -> Reply<Done> {
+    uninterrupted(async move { Ok(context.credentials()?.rotator().disconnect(&request.name, request.release).await?) })
+        .await
 }
 
 /// A client that closes its socket must not stop a change between saving and applying it.
@@ -57,8 +58,8 @@ async fn uninterrupted(change: impl Future<Output = Result<(), ApiError>> + Send
 /// Refuses a command that is meant for the clusters of this mesh.
 pub(super) async fn ensure_unconnected(context: &Context, cluster: &str) -> Result<(), ApiError> {
     let connections = context.services.node.profile(Vec::new()).await?.connections;
-    let mut names = connections.iter().map(|it| &it.terms.remote.name);
-    names.find(|name| format!(".{cluster}").ends_with(&format!(".{name}"))).map_or(Ok(()), |name| {
+    connections.iter().find(|it| it.terms.remote.includes(cluster)).map_or(Ok(()), |it| {
+        let name = &it.terms.remote.name;
         let remedy = format!("to end the connection, run `meshctl cluster disconnect {name}`");
         Err(ApiError::new(
             StatusCode::CONFLICT,

@@ -4,6 +4,7 @@
 
 pub(crate) mod profile;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,12 +16,17 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::{Resolved, Target};
 use crate::membership::Mesh;
-use crate::membership::connected::{Announcement, Announcements};
+use crate::membership::connected::{Announcement, Announcements, Connected, SideId};
 use crate::peering::manager::Peering;
 
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a new node waits for the connections of its mesh before it counts as ready.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+
 pub(crate) struct Connections {
+    /// `None` once the node has been ready.
+    fetch_deadline: Cell<Option<Instant>>,
     /// The networks that settings name, which no other mesh may take.
     configured: Vec<IpNet>,
     external_ranges: Vec<IpNet>,
@@ -41,6 +47,7 @@ impl Connections {
             external_ranges: settings.add_on.external_pod_range.clone(),
             targets: BTreeSet::new(),
             review_at: now,
+            fetch_deadline: Cell::new(Some(now + FETCH_TIMEOUT)),
             ranges: watch::Sender::default(),
             announced: Arc::default(),
         }
@@ -59,6 +66,16 @@ impl Connections {
         if mesh.gossip().get::<Announcements>(peer, &()).is_some_and(|it| !it.is_empty()) {
             self.announced.notify_one();
         }
+    }
+
+    /// Call it only if the node is otherwise ready. Pods that start earlier would send to the other meshes unencrypted.
+    pub(crate) fn are_fetched(&self, now: Instant, mesh: &Mesh) -> bool {
+        let Connected { active, removed, .. } = mesh.connected();
+        let is_known = |id: &SideId| removed.contains_key(id) || active.iter().any(|(known, _)| known == id);
+        let is_complete =
+            || announcements(mesh).iter().all(|(_, is_alive, it)| !is_alive || it.active.iter().all(is_known));
+        self.fetch_deadline.update(|deadline| deadline.filter(|deadline| now < *deadline && !is_complete()));
+        self.fetch_deadline.get().is_none()
     }
 
     pub(crate) fn changed(&mut self, now: Instant) {

@@ -185,7 +185,7 @@ impl Rotator {
         let view = self.observe(&mut state).await?;
         let (members, mut revoked) = (state.keychain.progress(&view.peers).members, Vec::new());
         for name in request.revoke {
-            revoked.push(match self.node.find_peer(name).await? {
+            revoked.push(match self.node.revocation_target(name).await? {
                 Err(NameError::Unknown(name)) => PeerName { id: find_id(&members, &name)?, nickname: String::new() },
                 found => found?,
             });

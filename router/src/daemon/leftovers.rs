@@ -16,9 +16,10 @@ use crate::diagnostics::flows::accounting;
 use crate::support::runtime_files;
 
 /// Suffixes of the files that the daemon keeps beside its control socket.
-const RUNTIME_FILES: [&str; 11] = [
+const RUNTIME_FILES: [&str; 12] = [
     "alive",
     "alive.new",
+    "external",
     "floating",
     "floating.damaged",
     "floating.new",

@@ -119,7 +119,10 @@ pub(crate) fn drop_colliding(
 
 /// Applies the result of [`MeshZone::take_updates`].
 pub(crate) fn put_records(zone: &mut served::MeshZone, mesh: &Mesh, updates: Vec<(PeerId, Option<MemberRecords>)>) {
-    for (node, records) in updates {
+    for (node, mut records) in updates {
+        for (_, pod) in records.iter_mut().flat_map(|records| &mut records.pods) {
+            mesh.prefer_own_cni(node, &mut pod.addresses);
+        }
         match mesh.is_trusted(node) {
             true => zone.put(node, records),
             false => zone.put_restricted(node, records),

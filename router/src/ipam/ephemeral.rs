@@ -86,7 +86,12 @@ impl EphemeralNodes {
         });
         self.pending |= self.timeouts.len() < before;
 
-        let is_gone = |node: &PeerId| mesh.removals().contains(*node) && !owns_blocks(node);
+        // The removals of a mesh that is not connected to this one do not count here, but the meshes in between act on them.
+        let is_removed = |node| {
+            mesh.removals().contains(node)
+                || mesh.is_unrelated(node) && mesh.is_dead_or_unknown(node) && mesh.removals().is_published(node)
+        };
+        let is_gone = |node: &PeerId| is_removed(*node) && !owns_blocks(node);
         let gone: Vec<PeerId> = self
             .timeouts
             .keys()

@@ -3,7 +3,7 @@
 //! Connected meshes share gossip and one further secret. A peer that proves only that secret is confined like a restricted
 //! cluster's node, and everything that it publishes is [imported](super::import) with local names and addresses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use ipnet::IpNet;
@@ -64,7 +64,8 @@ impl Store for Announcements {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
     pub(crate) active: BTreeSet<SideId>,
-    pub(crate) removed: BTreeSet<SideId>,
+    /// With whether their ranges are released.
+    pub(crate) removed: BTreeMap<SideId, bool>,
 }
 
 impl Announcement {
@@ -77,7 +78,7 @@ impl Announcement {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Connected {
     pub(crate) active: Vec<(SideId, Terms)>,
-    pub(crate) removed: BTreeSet<SideId>,
+    pub(crate) removed: BTreeMap<SideId, bool>,
     /// The ranges of those meshes and of recently disconnected ones. They do not overlap.
     pub(crate) ranges: Vec<IpNet>,
     /// Identities that only another mesh has revoked.
@@ -150,6 +151,13 @@ impl Mesh {
 
     pub(crate) fn is_overlay(&self, address: std::net::IpAddr) -> bool {
         self.replica.is_overlay(address)
+    }
+
+    pub(super) fn is_in_other_mesh(&self, peer: PeerId) -> bool {
+        let stored = self.remembered().get(&peer).map(|known| IpNet::V4(known.range4));
+        self.trust().connection_of(peer).is_some()
+            || self.is_unrelated(peer)
+            || stored.is_some_and(|range| self.connected().ranges.iter().any(|it| it.contains(&range)))
     }
 
     /// The live nodes of a connected mesh.

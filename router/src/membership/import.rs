@@ -7,10 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 use meshwork_api::connection::Terms;
 use meshwork_tunnel::Translation;
 use meshwork_wire::PeerId;
-use meshwork_wire::record::{Encryption, PeerRecord, Pods, Ranges, RingBlock};
-
-use super::Mesh;
-use crate::support::external_key;
+use meshwork_wire::record::{Encryption, PeerRecord, Ranges, RingBlock};
 
 /// Reads the entries of one node of a connected mesh.
 pub(crate) struct Importer<'a> {
@@ -60,24 +57,5 @@ impl Importer<'_> {
 
     fn aliased(&self, address: IpAddr) -> Option<IpAddr> {
         self.terms.remote.ranges.iter().find_map(|it| Translation::map(address, it.range, it.seen_as))
-    }
-}
-
-impl Mesh {
-    /// Rereads which of a peer's pods keep the addresses of their own CNI. Returns whether that changed.
-    pub(crate) fn reload_external(&mut self, peer: PeerId) -> bool {
-        let ranges = self.trust().terms_of(peer).map_or(&[][..], |terms| &terms.remote.external_ranges);
-        // The other CNI may have given a dead node's addresses to pods elsewhere.
-        if ranges.is_empty() || self.is_dead_or_unknown(peer) {
-            return self.replica.external.remove(&peer).is_some();
-        }
-        let pods = self.replica.gossip.entries_of::<Pods>(peer);
-        let pairs = pods.flat_map(|(key, pod)| external_key::pairs(&key, &pod.addresses));
-        let kept = BTreeMap::from_iter(pairs.filter(|(_, own)| ranges.iter().any(|range| range.contains(own))));
-        self.replica.external.insert(peer, kept.clone()) != Some(kept)
-    }
-
-    pub(crate) fn external_addresses(&self, peer: PeerId) -> impl Iterator<Item = IpAddr> {
-        self.replica.external.get(&peer).into_iter().flat_map(|pairs| pairs.values().copied())
     }
 }

@@ -5,6 +5,7 @@
 pub(crate) mod bindings;
 pub(crate) mod clusters;
 pub(crate) mod connected;
+mod external;
 pub(crate) mod faults;
 mod import;
 pub(crate) mod keyrings;
@@ -66,7 +67,7 @@ impl Mesh {
     pub(crate) fn new(now: Instant, config: Arc<Config>, mut gossip: Gossip, trust: Trust, events: EventLog) -> Self {
         gossip.enable_extensions(now).expect("a new map has room for its first entry");
         let (unnamed, records, remembered, removals) = Default::default();
-        let replica = Replica { config, gossip, records, remembered, trust, external: BTreeMap::new() };
+        let replica = Replica { config, gossip, records, remembered, trust, external: BTreeMap::new(), siblings: None };
         Self { replica, events, unnamed, removals, has_synced: false }
     }
 

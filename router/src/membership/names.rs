@@ -47,7 +47,13 @@ fn find_any(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
         (member.id, names.unwrap_or_default())
     });
     let remembered = mesh.remembered().iter().map(|(id, known)| (*id, [&*known.nickname, &*known.node_uid]));
-    resolve(name, peers.chain(remembered)).or_else(|error| {
+    // Connected meshes often use the same host names.
+    let (theirs, ours): (Vec<_>, Vec<_>) = peers.chain(remembered).partition(|(id, _)| mesh.is_in_other_mesh(*id));
+    let found = match resolve(name, ours) {
+        Err(NameError::Unknown(_)) => resolve(name, theirs),
+        found => found,
+    };
+    found.or_else(|error| {
         // Refused peers come last, so that they cannot make the name of an admitted peer ambiguous.
         let refused = mesh.trust().refusals().map(|(peer, refusal)| (*peer, [&*refusal.nickname, ""]));
         // Only the keyring knows a revoked peer after all nodes have restarted, and its revocation may have to be repeated.
@@ -60,6 +66,11 @@ fn find_any(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
 pub(crate) fn find_node(mesh: &Mesh, name: &str) -> Result<PeerId, NameError> {
     let own = (mesh.me(), [&*mesh.config().nickname, &*mesh.config().node_uid]);
     resolve(name, [own]).or_else(|_| find_peer(mesh, name))
+}
+
+/// A node of another mesh is revoked or removed only by its ID, because a repeated command must not hit a namesake there.
+pub(crate) fn unless_namesake(mesh: &Mesh, name: &str, peer: PeerId) -> Result<PeerId, NameError> {
+    if mesh.is_in_other_mesh(peer) { find_id(&[peer].into(), name) } else { Ok(peer) }
 }
 
 /// Finds one of `ids`, which have no names.

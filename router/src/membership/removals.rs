@@ -43,6 +43,11 @@ impl Removals {
         self.published.keys().copied()
     }
 
+    /// Whether any node publishes a removal of this peer, whether or not that counts.
+    pub(crate) fn is_published(&self, peer: PeerId) -> bool {
+        self.published.values().flatten().any(|(removed, _)| *removed == peer)
+    }
+
     pub(super) fn remover(&self, peer: PeerId) -> Option<PeerId> {
         self.ballots.get(self.removed.get(&peer)?).map(|(_, by)| *by)
     }

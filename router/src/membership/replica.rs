@@ -102,6 +102,8 @@ pub(crate) struct Replica {
     /// Peers that are known only from disk, because gossip has had no record of them since startup.
     pub(super) remembered: BTreeMap<PeerId, KnownPeer>,
     pub(super) trust: Trust,
+    /// The same as `external` for the nodes of this cluster; `None` unless this node is in add-on mode.
+    pub(super) siblings: Option<BTreeMap<PeerId, BTreeMap<IpAddr, IpAddr>>>,
     /// See [`Importer::external`].
     pub(super) external: BTreeMap<PeerId, BTreeMap<IpAddr, IpAddr>>,
 }

@@ -379,7 +379,7 @@ impl Trust {
     /// The connections of which a peer claims to be on the other side.
     fn claimed_connections(&self, gossip: &Gossip, peer: PeerId) -> impl Iterator<Item = SideId> {
         let announced = gossip.get::<Announcements>(peer, &()).unwrap_or_default().active;
-        let own = self.connected.active.iter().map(|(id, _)| id).chain(&self.connected.removed);
+        let own = self.connected.active.iter().map(|(id, _)| id).chain(self.connected.removed.keys());
         own.copied().filter(move |id| announced.contains(&id.opposite()))
     }
 

@@ -343,7 +343,13 @@ impl Node {
         match publisher::Publisher::apply(now, &mut self.mesh.writer(), effect) {
             // Gossip reports only the changes of other nodes.
             Some(publisher::Output::RemovalsChanged) => self.store_changed(now, Removals::ID, self.mesh.me()),
-            Some(publisher::Output::Pod(key, pod)) => self.addresses.pods.set(now, &mut self.mesh.writer(), key, pod),
+            Some(publisher::Output::Pod(key, pod)) => {
+                self.addresses.pods.set(now, &mut self.mesh.writer(), key, pod);
+                if self.mesh.reload_external(self.mesh.me()) {
+                    self.zone.node_changed(self.mesh.me());
+                    self.registry.node_changed(now, self.mesh.me());
+                }
+            }
             Some(publisher::Output::Elect(proposal)) => {
                 let RingStart::Elect(program) = self.mesh.config().ring_start.clone() else { return };
                 let allocator = self.io.allocator.clone();

@@ -33,6 +33,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use super::{ClusterError, EventClock, ExportError, KnownHolders, NameError, Node, StaticRecordError};
 use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
+use crate::datapath::kernel::add_on::ExternalPod;
 use crate::datapath::kernel::driver::KernelError;
 use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::floating::{Context, Declaration, FloatingError};
@@ -247,6 +248,9 @@ impl NodeHandle {
         fn profile(host_networks: Vec<IpNet>) -> Profile = node.connections.profile(&node.mesh, host_networks);
         fn watch_announcements() -> Arc<Notify> = node.connections.watch_announcements();
         fn announcements() -> Vec<(PeerId, bool, Announcement)> = crate::connections::announcements(&node.mesh);
+        fn revocation_target(name: String) -> Result<model::PeerName, NameError> = node.revocation_target(&name);
+        fn external_pods() -> BTreeMap<IpAddr, ExternalPod> =
+            node.add_on.as_ref().map(|add_on| add_on.pods().clone()).unwrap_or_default();
         fn is_add_on() -> bool = node.add_on.is_some();
         fn report_external(labels: BTreeMap<PodKey, LabelRecord>, failure: Option<String>) -> () =
             node.report_external(labels, failure);

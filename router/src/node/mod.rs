@@ -164,6 +164,7 @@ impl Node {
         mesh.confine_clusters(settings.cluster_ranges.clone(), restored.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
         mesh.set_connected(now, connected);
+        mesh.set_add_on(settings.add_on.add_on);
         let connections = Connections::new(now, settings);
         let connected_ranges = connections.watch_ranges();
 
@@ -230,7 +231,7 @@ impl Node {
             lease_events: LeaseEvents::new(events, &view.leases, |lease| pods.is_confirmed(&host_interface(lease))),
             ring_events: RingEvents::new(&view),
             floating: Floating::new(now, &mesh),
-            add_on: settings.add_on.add_on.then(|| AddOn::new(now)),
+            add_on: settings.add_on.add_on.then(|| AddOn::new(now, &config.socket)),
             connections,
             subnets,
             pods,

@@ -57,7 +57,12 @@ impl Node {
     }
 
     pub(super) fn removal_target(&self, name: &str, force: bool) -> Result<PeerName, NameError> {
-        names::find_removal_target(&self.mesh, name, force).map(|id| self.peer_name(id))
+        let peer = names::find_removal_target(&self.mesh, name, force)?;
+        names::unless_namesake(&self.mesh, name, peer).map(|id| self.peer_name(id))
+    }
+
+    pub(super) fn revocation_target(&self, name: &str) -> Result<PeerName, NameError> {
+        names::unless_namesake(&self.mesh, name, names::find_node(&self.mesh, name)?).map(|id| self.peer_name(id))
     }
 
     /// `GET /v1/links`

@@ -100,7 +100,11 @@ impl Node {
     pub fn is_ready(&self, kernel: &KernelHealth, ipam: &IpamSummary) -> bool {
         let can_lease = matches!(ipam.state, IpamState::Ready | IpamState::Conflict);
         let is_outage = self.health.reports().any(|report| report.is_outage);
-        kernel.usable && can_lease && !self.addresses.own.addresses().is_empty() && !is_outage
+        kernel.usable
+            && can_lease
+            && !self.addresses.own.addresses().is_empty()
+            && !is_outage
+            && self.connections.are_fetched(Instant::now(), &self.mesh)
     }
 
     /// A Kubernetes watch has not worked since its process started. This fails only the readiness probe: pods can still start.

@@ -151,6 +151,7 @@ impl Registry {
         for (_, record) in &mut services {
             record.endpoints.iter_mut().for_each(|endpoint| endpoint.addresses.retain(is_its));
             record.endpoints.retain(|endpoint| !endpoint.addresses.is_empty());
+            record.endpoints.iter_mut().for_each(|endpoint| mesh.prefer_own_cni(peer, &mut endpoint.addresses));
         }
         Some(Provider { peer, cluster: cluster.clone(), reach, services })
     }

@@ -53,6 +53,12 @@ pub struct Side {
 }
 
 impl Side {
+    /// Whether the other mesh knows one of this mesh's clusters by that name.
+    #[must_use]
+    pub fn includes(&self, cluster: &str) -> bool {
+        cluster.strip_suffix(&self.name).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    }
+
     /// The ranges at which the other mesh reaches this one.
     pub fn visible_ranges(&self) -> impl Iterator<Item = IpNet> {
         self.ranges.iter().map(|mapping| mapping.seen_as).chain(self.external_ranges.iter().copied())
@@ -153,6 +159,18 @@ pub struct ConnectRequest {
     pub secret: Option<String>,
     /// Otherwise, a token with which this node sends the request to the other mesh.
     pub token: Option<String>,
+}
+
+/// Body of `POST /v1/clusters/disconnect`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DisconnectRequest {
+    /// The other mesh's cluster name.
+    pub name: String,
+    /// Stop routing its ranges at once instead of blocking them for an hour. This also works after a disconnection.
+    #[serde(default)]
+    pub release: bool,
 }
 
 /// A token that connects a mesh to its issuer's.

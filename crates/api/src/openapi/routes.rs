@@ -35,7 +35,7 @@ pub(super) fn describe(api: &mut Document) {
         .body::<connection::ConnectRequest>()
         .returns::<model::Done>();
     api.post("/v1/clusters/disconnect", "Remove this side of a connection")
-        .body::<model::ClusterName>()
+        .body::<connection::DisconnectRequest>()
         .returns::<model::Done>();
     api.get("/v1/tokens", "List join tokens").returns::<credentials::TokenList>();
     api.post("/v1/tokens", "Create a join token")

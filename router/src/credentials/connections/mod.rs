@@ -4,12 +4,12 @@
 mod offer;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meshwork_api::connection::{PlanError, Profile, Terms};
+use meshwork_api::connection::{ConnectedCluster, PlanError, Profile, Terms};
 use meshwork_api::credentials::SharedSecret;
 use meshwork_api::fault::{Fault, code};
 use meshwork_identity::Secret;
@@ -90,7 +90,22 @@ pub(super) fn load(config: &Config) -> Result<Table, StateError> {
 }
 
 impl Rotator {
+    /// Includes the connections that this node cannot apply, so that they can be removed.
     pub(crate) async fn profile(&self) -> Result<Profile, ConnectionError> {
+        let state = self.state.lock().await;
+        let mut profile = self.active_profile().await?;
+        for (id, Connection { terms, .. }) in &state.stored.table.connections {
+            if profile.connections.iter().all(|it| it.id != id.connection()) {
+                let mut stored = ConnectedCluster::default();
+                (stored.id, stored.terms, stored.pending) =
+                    (id.connection(), terms.clone(), vec![self.config.nickname.clone()]);
+                profile.connections.push(stored);
+            }
+        }
+        Ok(profile)
+    }
+
+    async fn active_profile(&self) -> Result<Profile, ConnectionError> {
         let networks = tokio::task::spawn_blocking(host_networks).await.map_err(|_| NodeGone)?;
         Ok(self.node.profile(networks.map_err(|error| ConnectionError::Host(error.to_string()))?).await?)
     }
@@ -131,18 +146,19 @@ impl Rotator {
         {
             return Err(ConnectionError::Reused);
         }
-        let mut profile = self.profile().await?;
+        let mut profile = self.active_profile().await?;
         if let Some(obstacle) = profile.obstacles.pop() {
             return Err(PlanError::Obstacle(profile.cluster, obstacle).into());
         }
         Ok(profile.accepts(terms).map(|()| true)?)
     }
 
-    pub(crate) async fn disconnect(&self, name: &str) -> Result<(), ConnectionError> {
+    pub(crate) async fn disconnect(&self, name: &str, releases: bool) -> Result<(), ConnectionError> {
         let mut state = self.state.lock().await;
         let mut table = state.stored.table.clone();
         table.remove(unix_time(), |_, terms| terms.remote.name == name);
-        if table.connections.len() == state.stored.table.connections.len() {
+        let has_released = releases && table.release(|_, removed| removed == name);
+        if !has_released && table.connections.len() == state.stored.table.connections.len() {
             return Err(ConnectionError::Unknown(name.to_owned()));
         }
         self.save_table(&table).await?;
@@ -161,17 +177,23 @@ impl Rotator {
         let (announced, mut is_unsaved) = (self.node.watch_announcements().await?, false);
         loop {
             let announcements = self.node.announcements().await?;
-            let removed = BTreeSet::from_iter(announcements.iter().flat_map(|(.., it)| it.removed.iter().copied()));
+            let mut removed = BTreeMap::<SideId, bool>::new();
+            for (id, is_released) in announcements.iter().flat_map(|(.., it)| &it.removed) {
+                *removed.entry(*id).or_default() |= is_released;
+            }
             let mut holders = BTreeMap::<SideId, Vec<PeerId>>::new();
             for (peer, _, it) in announcements.iter().filter(|(_, is_alive, _)| *is_alive) {
-                it.active.difference(&removed).for_each(|id| holders.entry(*id).or_default().push(*peer));
+                it.active
+                    .iter()
+                    .filter(|id| !removed.contains_key(id))
+                    .for_each(|id| holders.entry(*id).or_default().push(*peer));
             }
             let (fetched, mut faults) = self.fetch(holders).await;
             let needs_retry = !faults.is_empty();
 
             let mut state = self.state.lock().await;
             let mut table = state.stored.table.clone();
-            table.remove(unix_time(), |id, _| removed.contains(&id));
+            table.merge_removed(unix_time(), &removed);
             for (id, (terms, shared)) in fetched {
                 let current = newest_secret(&state, id).and_then(|it| Secret::parse_hex(&it.secret).ok());
                 let is_newer = current.is_some_and(|current| shared.replaces.contains(&current.key_id()));
@@ -187,10 +209,11 @@ impl Rotator {
                 self.apply_table(&mut state, table).await?;
             }
             faults.extend(state.stored.usable(&self.config).faults);
+            let report = TaskReport { warnings: state.stored.table.warnings(), ..TaskReport::of(faults) };
             let is_idle = state.stored.table.is_idle() && !is_unsaved;
             drop(state);
 
-            self.node.report_health("connections", TaskReport::of(faults)).await?;
+            self.node.report_health("connections", report).await?;
             sleep(MIN_INTERVAL).await;
             if !needs_retry {
                 let _ = timeout(if is_idle { Duration::MAX } else { MAX_INTERVAL }, announced.notified()).await;

@@ -42,6 +42,8 @@ pub(crate) struct Connection {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Removed {
     id: SideId,
+    name: String,
+    is_released: bool,
     blocked: Vec<IpNet>,
     /// Unix time on this node.
     until_s: u64,
@@ -63,11 +65,56 @@ impl Table {
 
     pub(super) fn remove(&mut self, now_s: u64, is_selected: impl Fn(SideId, &Terms) -> bool) {
         for (id, Connection { terms, .. }) in self.connections.extract_if(.., |id, it| is_selected(*id, &it.terms)) {
-            self.removed
-                .insert(0, Removed { id, blocked: terms.routed_ranges().collect(), until_s: now_s + BLOCKED_S });
+            self.removed.insert(
+                0,
+                Removed {
+                    id,
+                    blocked: terms.routed_ranges().collect(),
+                    name: terms.remote.name,
+                    is_released: false,
+                    until_s: now_s + BLOCKED_S,
+                },
+            );
         }
         self.removed.truncate(MAX_REMOVED);
         self.removed.iter_mut().filter(|it| now_s >= it.until_s).for_each(|it| it.blocked.clear());
+    }
+
+    /// Adopts a peer's removals. Those of connections that this node never had displace no others, or nodes would not converge.
+    pub(super) fn merge_removed(&mut self, now_s: u64, announced: &BTreeMap<SideId, bool>) {
+        self.remove(now_s, |id, _| announced.contains_key(&id));
+        for &id in announced.keys() {
+            if self.removed.len() < MAX_REMOVED && self.removed.iter().all(|it| it.id != id) {
+                self.removed.push(Removed {
+                    id,
+                    name: String::new(),
+                    is_released: false,
+                    blocked: Vec::new(),
+                    until_s: 0,
+                });
+            }
+        }
+        self.release(|id, _| announced.get(&id) == Some(&true));
+    }
+
+    /// Unblocks the ranges of removed connections, which are selected by ID and name. Returns whether there are any.
+    pub(super) fn release(&mut self, is_selected: impl Fn(SideId, &str) -> bool) -> bool {
+        let selected = self.removed.iter_mut().filter(|it| is_selected(it.id, &it.name));
+        selected.fold(false, |_, it| {
+            (it.is_released, it.blocked) = (true, Vec::new());
+            true
+        })
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let is_routed =
+            |range: &IpNet| self.connections.values().any(|it| it.terms.routed_ranges().any(|it| it == *range));
+        let blocked =
+            self.removed.iter().filter_map(|it| Some((&it.name, it.blocked.iter().find(|range| !is_routed(range))?)));
+        let warnings = BTreeMap::from_iter(blocked).into_iter().map(|(name, range)| format!(
+"{range} stays blocked for an hour after the disconnection from {name}; if this network uses those addresses, run \
+                 `meshctl cluster disconnect {name} --release`"));
+        warnings.collect()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -97,9 +144,10 @@ impl Table {
             }
         }
         let blocked = self.removed.iter().flat_map(|it| it.blocked.iter().copied());
-        let ranges = usable.connected.terms().flat_map(Terms::routed_ranges).chain(blocked);
+        // Other nodes may resolve names into the ranges of a connection that this one cannot apply.
+        let ranges = self.connections.values().flat_map(|it| it.terms.routed_ranges()).chain(blocked);
         usable.connected.ranges = IpNet::aggregate(&subtract_all(ranges, &config.overlay_ranges()));
-        usable.connected.removed = self.removed.iter().map(|it| it.id).collect();
+        usable.connected.removed = self.removed.iter().map(|it| (it.id, it.is_released)).collect();
         usable
     }
 }

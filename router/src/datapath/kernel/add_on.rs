@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use ipnet::IpNet;
+use meshwork_wire::PeerId;
 
 use super::desired::Overlay;
 use super::guard::{CLEAR_BLOCKED, OverlayDevices};
@@ -29,18 +29,16 @@ pub(crate) struct AddOnTraffic {
     pub(crate) pods: BTreeMap<IpAddr, ExternalPod>,
     /// Each range of the other CNI with a connected mesh's range that routes it.
     pub(crate) untranslated: Vec<(IpNet, IpNet)>,
+    /// The nodes of this cluster that have such pods.
+    pub(crate) siblings: Vec<PeerId>,
 }
 
 impl AddOnTraffic {
-    /// The input for the table of exported services. A connection can have only one DNAT, so local backends get their own
-    /// addresses. Clients may have any address, because [`FromOutside::AddOn`] checks them.
+    /// The input for the table of exported services. Clients may have any address, because
+    /// [`FromOutside::AddOn`] checks them.
     pub(super) fn for_services(&self, overlay: &Overlay) -> Overlay {
         let mut overlay = Overlay { range4: Default::default(), range6: Default::default(), ..overlay.clone() };
         overlay.local.extend(self.pods.keys().copied().map(IpNet::from));
-        let own = BTreeMap::from_iter(self.pods.iter().map(|(own, pod)| (pod.leased, *own)));
-        for backend in overlay.services.iter_mut().flat_map(|it| Arc::make_mut(it).answering.values_mut().flatten()) {
-            backend.set_ip(own.get(&backend.ip()).copied().unwrap_or(backend.ip()));
-        }
         overlay
     }
 }
@@ -60,6 +58,26 @@ pub(super) fn add_rules(rules: &mut Ruleset, overlay: &Overlay, traffic: Option<
         let query = format!("meta l4proto {{ tcp, udp }} {ip} daddr . th dport @dns{family}");
         rules.add(Sources::AddOn, format!("{query} {from_pod}"), Statement("notrack"));
 
+        // Where a pod is known by its own address, its mesh address would bypass policy.
+        let blocks = Vec::from_iter(
+            traffic.siblings.iter().flat_map(|peer| ip.select(overlay.peers.get(peer).into_iter().flatten())),
+        );
+        if let Some(blocks) = literal(IpNet::aggregate(&blocks)) {
+            rules.add(
+                FromOutside::AddOn,
+                format!("{from_pod} ct direction original {ip} daddr {blocks}"),
+                Deny(OUTSIDE_SOURCE),
+            );
+        }
+        let untranslated = || traffic.untranslated.iter().filter(|(own, _)| Ip::of(*own) == ip);
+        for (own, remote) in untranslated() {
+            rules.add(
+                FromOutside::AddOn,
+                format!("{ip} saddr {remote} {ip} daddr {own} ct original {ip} daddr @local{family}"),
+                Deny(OUTSIDE_SOURCE),
+            );
+        }
+
         // A pod that has not been reported yet must not appear as the node, and neither must a neighbour.
         rules.add(FromOutside::AddOn, &from_pod, Accept);
         for destination in [format!("@local{family}"), services.to_string()] {
@@ -69,7 +87,7 @@ pub(super) fn add_rules(rules: &mut Ruleset, overlay: &Overlay, traffic: Option<
         }
 
         rules.add(KeepSource::AddOn, format!("{ip} saddr {mesh} {to_pod}"), IdentitySnat(ip));
-        for (own, remote) in traffic.untranslated.iter().filter(|(own, _)| Ip::of(*own) == ip) {
+        for (own, remote) in untranslated() {
             rules.add(KeepSource::AddOn, format!("{from_pod} {ip} saddr {own} {ip} daddr {remote}"), IdentitySnat(ip));
         }
         let inward = literal(pods().map(|(own, pod)| format!("{} : {own}", pod.leased)));

@@ -95,6 +95,10 @@ impl Filters {
     /// Returns whether the guard rules were written.
     pub(super) fn reconcile(&mut self, overlay: &Overlay, features: &Features) -> Result<bool> {
         let script = compose(overlay, features, &self.perimeter);
+        // Another CNI may rely on the strict filter against spoofing, and add-on mode has no asymmetric paths.
+        if features.add_on.is_none() {
+            sysctls::loosen_reverse_path_filter()?;
+        }
         if !self.perimeter.migrating_from.is_empty() {
             // Our pods' packets arrive on the other network's devices, and their replies leave through ours.
             sysctls::loosen_underlay_filters()?;

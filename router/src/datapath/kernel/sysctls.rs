@@ -13,7 +13,7 @@ use super::underlay::has_ipv6;
 /// A sysctl cannot be accessed.
 pub(super) fn configure_host() -> Result<bool> {
     let mut changed = sysctl::write("net.ipv4.ip_forward", "1")?;
-    changed |= loosen_reverse_path_filter()?;
+
     if has_ipv6() {
         // Every new interface needs this, such as the link of any container, so it does not count as a change.
         keep_router_advertisements()?;
@@ -23,7 +23,7 @@ pub(super) fn configure_host() -> Result<bool> {
 }
 
 /// Strict reverse path filtering drops asymmetrically routed packets. Loose mode still rejects unroutable sources.
-fn loosen_reverse_path_filter() -> Result<bool> {
+pub(super) fn loosen_reverse_path_filter() -> Result<bool> {
     let strict = sysctl::read("net.ipv4.conf.all.rp_filter")?.trim() == "1";
     if strict { sysctl::write("net.ipv4.conf.all.rp_filter", "2") } else { Ok(false) }
 }

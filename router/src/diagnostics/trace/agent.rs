@@ -134,6 +134,9 @@ impl Agent {
         if is_outside && !self.may_enter(pod, server.ip(), &surroundings).await? {
             return Err(AgentError::NotInbound);
         }
+        // An add-on pod sends from its own address.
+        let external = self.node.external_pods().await?.into_iter().find(|(_, it)| Some(it.leased) == pod);
+        let pod = external.map(|(own, _)| own).or(pod);
         let link = pod
             .filter(|_| !is_outside)
             .map(|pod| surroundings.pod_links.get(&pod).cloned().ok_or(AgentError::NoPod(pod)))
@@ -145,7 +148,7 @@ impl Agent {
         }
         let started = blocking(move || {
             let sender = match (pod, link) {
-                (Some(pod), Some(link)) => pod_sender(pod, &link)?,
+                (Some(pod), Some(link)) => pod_sender(pod, &link, pod_mtu)?,
                 (Some(client), None) => outside_sender(client, pod_mtu)?,
                 (None, _) => host_sender(server, pod_mtu),
             };
@@ -245,6 +248,7 @@ impl Agent {
         {
             pod_links.extend(lease.addresses.iter().map(|address| (*address, lease.host_interface.clone())));
         }
+        pod_links.extend(self.node.external_pods().await?.into_iter().map(|(own, pod)| (own, pod.link)));
         let peers = self.node.native_report().await?.into_iter().flat_map(|native| native.peers);
         let native = peers.flat_map(|peer| peer.routed).collect();
         Ok(Surroundings { pod_links, policy_controller: self.policy_controller.clone(), native })
@@ -280,13 +284,16 @@ async fn blocking<T: Send + 'static>(
 /// The source address, the injector and the MTU, or the step at which the source fails.
 type Sender = Result<(IpAddr, Injector, u32), TraceStep>;
 
-fn pod_sender(pod: IpAddr, name: &str) -> meshwork_sys::Result<Sender> {
+fn pod_sender(pod: IpAddr, name: &str, mesh_mtu: u32) -> meshwork_sys::Result<Sender> {
     let link = Netlink::connect()?.link(name)?.filter(|link| link.running);
-    let Some((link, macs)) = link.zip(LinkMacs::of_host_interface(name)) else {
+    let Some(link) = link else {
         return Ok(Err(fault::link_down(TraceStage::Source, name)));
     };
     let device = format!("{TRACE_LINK_PREFIX}{:05x}", crate::support::random::number() & 0xf_ffff);
-    Ok(Ok((pod, Injector::on_link(&device, &link, macs.pod.0)?, link.mtu)))
+    // Another CNI's link can have a larger MTU than the tunnel, and its pod's MAC address is not needed.
+    let (mac, mtu) =
+        LinkMacs::of_host_interface(name).map_or(([2; 6], link.mtu.min(mesh_mtu)), |macs| (macs.pod.0, link.mtu));
+    Ok(Ok((pod, Injector::on_link(&device, &link, mac)?, mtu)))
 }
 
 fn outside_sender(client: IpAddr, mtu: u32) -> meshwork_sys::Result<Sender> {

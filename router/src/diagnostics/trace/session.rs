@@ -208,6 +208,7 @@ impl Session {
         };
         let is_native = self.surroundings.native.iter().any(|prefix| prefix.contains(&destination.ip()));
         let end = match fault::end(journey, known) {
+            End::Outside(link) if self.surroundings.pod_links.get(&destination.ip()) == Some(&link) => End::Pod(link),
             End::Outside(interface) if is_native => End::Mesh(interface),
             end => end,
         };

@@ -23,8 +23,9 @@ pub(super) fn of(plan: &Plan, history: &History, from: EndpointId) -> Vec<Flow> 
         let count = if source.role == Role::Web || source.role == group[0].1.role { PEERS_PER_ROLE } else { 1 };
         for &(to, target) in group.iter().take(count) {
             let has_route = |address: &&IpAddr| match (target.role, target.host) {
-                // The lab's stand-in for another CNI does not masquerade.
+                // The lab's stand-in for another CNI neither masquerades nor routes between hosts.
                 (Role::Outside, _) => !plan.is_add_on(host) && plan.underlay_of(host).contains(**address),
+                (_, Some(other)) if other != host && plan.is_add_on(host) && plan.is_add_on(other) => false,
                 (Role::Host, Some(other)) => {
                     let is_covered = other != host && plan.host(other).cluster == plan.host(host).cluster;
                     source.role == Role::Web && is_covered && plan.underlay_of(host).contains(**address)
@@ -50,7 +51,8 @@ pub(super) fn of(plan: &Plan, history: &History, from: EndpointId) -> Vec<Flow> 
                     _ => addresses.get(choice(method as u8) % addresses.len().max(1)),
                 };
                 // A name is resolved by the pods that also connect to it.
-                let is_used = method != Method::Name || source.role == Role::Web;
+                let is_sibling = plan.is_add_on(host) && target.host == source.host;
+                let is_used = method != Method::Name || source.role == Role::Web && !is_sibling;
                 flows.extend(address.filter(|_| is_used).map(|address| Flow {
                     from,
                     to,

@@ -171,6 +171,14 @@ fn a_flannel_cluster_keeps_its_cni_through_a_partition_a_reboot_and_an_uninstall
         });
     };
 
+    let west = &pair.west;
+    assert_eq!(ask(west, "stream", "west.default.svc.clusterset.local."), Some(address_of(west, "default", "stream")));
+    assert_eq!(ask(west, "stream", &resolve(&pair.east, "east", "west")), None, "the mesh is no way around flannel");
+    println!(
+        "{}",
+        west.shell(&["kubectl meshwork trace default/west east.default.svc.clusterset.local:80".to_owned()])
+    );
+
     lab.partition(&[&[1], &[2, 3]]).unwrap();
     pair.west.switch_off(3);
     pair.west.switch_on(3, false);

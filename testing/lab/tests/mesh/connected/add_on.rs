@@ -6,14 +6,14 @@ use super::*;
 use crate::support::finish_capture;
 
 const FLAGS: &[&str] = &["--add-on", "--external-pod-range", "10.200.0.0/16"];
-const MASQUERADE: &str =
-    r#"table inet cni { chain nat { type nat hook postrouting priority 100; meta iif != 0 masquerade; }; }"#;
+const MASQUERADE: &str = r#"table inet cni { chain nat { type nat hook postrouting priority 100; iifname "ext*" oifname "ext*" accept; meta iif != 0 masquerade; }; }"#;
 
 fn pods_join_the_mesh(name: &str, remote_range: &str, is_translated: bool) {
     let builder = Lab::build(name).unwrap().hosts(2).flags(1, FLAGS).flags(2, &["--ipam-range", remote_range]);
     let lab = meshes(builder, &[("east", &[1]), ("west", &[2])]);
     let (east, west) = (lab.host(1), lab.host(2));
     east.exec(["nft", MASQUERADE]).unwrap();
+    east.exec(["sysctl", "net.ipv4.conf.all.rp_filter=1"]).unwrap();
     let ([web, other], far) = (
         [("web", 2), ("other", 3)].map(|(name, index)| east.external_pod(name, index).unwrap()),
         west.pod("far").unwrap(),
@@ -40,8 +40,10 @@ fn pods_join_the_mesh(name: &str, remote_range: &str, is_translated: bool) {
         wait_until(&format!("the service to answer {}", client.name()), || source_at(client, &web, address).is_some());
     }
     west.meshctl(&["trace", "lab/far", "east/lab/web"]).unwrap();
-    println!("{:?}", east.meshctl(&["trace", "lab/web", "west/lab/far"]));
-    println!("{:?}", east.meshctl(&["ipam", "check"]));
+    println!("{}", east.meshctl(&["trace", "lab/web", "west/lab/far"]).unwrap());
+    let leased = east.alias_of(east.leased_to(&web).unwrap()[0]).unwrap();
+    assert_eq!(source_at(&far, &web, leased).is_some(), is_translated, "a pod has one address per observer");
+    assert_eq!(east.exec(["cat", "/proc/sys/net/ipv4/conf/all/rp_filter"]).unwrap().trim(), "1");
 
     let _controller = admit_only(west, "east", "web");
     wait_until("the policy", || source_at(&other, &far, remote).is_none() && source_at(&web, &far, remote).is_some());

@@ -19,6 +19,7 @@ fn a_connection_outlasts_rotations_restarts_and_new_nodes_and_excludes_a_revoked
     reach_each_other(&stolen, &far);
     let (alias, secret) = (addresses_of(&far, &stolen)[0], west.key_id().unwrap());
 
+    fails_with(east, &["peer", "revoke", "h3"], "h3");
     east.meshctl(&["peer", "revoke", "h2", "--timeout", "90"]).unwrap();
     wait_until("the exclusion of the revoked node", || source_at(&stolen, &far, alias).is_none());
     assert_eq!(west.key_id().unwrap(), secret);
@@ -29,7 +30,7 @@ fn a_connection_outlasts_rotations_restarts_and_new_nodes_and_excludes_a_revoked
     lab.reboot(2).unwrap();
     second.exec(["find", second.state().to_str().unwrap(), "-mindepth", "1", "-delete"]).unwrap();
     fs::copy(east.secret(), second.secret()).unwrap();
-    second.start_with(&["--nickname", "new"]).unwrap();
+    second.start().unwrap();
     wait_until("a ready node", || {
         second.get::<serde_json::Value>("/v1/status").is_ok_and(|status| status["ready"] == true)
     });
@@ -90,7 +91,10 @@ fn a_token_connects_one_mesh_once_and_a_disconnection_reaches_offline_nodes() {
     wait_until("the removal", || second.meshctl(&["cluster", "list"]).is_ok_and(|list| list.lines().count() == 2));
     assert_eq!(wait_until_healthy(second).peers.values().sum::<usize>(), 2);
     assert_eq!(source_at(&far, &web, web.ipv4().unwrap()), None);
-    assert!(second.exec(["ip", "route", "get", &far.ipv4().unwrap().to_string()]).unwrap().contains("meshwork0"));
+    let is_blocked = || !second.exec(["ip", "route", "show", "10.64.0.0/12"]).unwrap().is_empty();
+    assert!(is_blocked());
+    east.meshctl(&["cluster", "disconnect", "partner", "--release"]).unwrap();
+    wait_until("the release of the range", || !is_blocked());
     west.meshctl(&["cluster", "disconnect", "east"]).unwrap();
     wait_until_healthy(west);
     fails_with(west, &connect, "used");

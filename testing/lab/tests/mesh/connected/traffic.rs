@@ -53,8 +53,8 @@ fn pods_with_the_same_address_in_two_meshes_reach_each_other_through_aliases() {
     assert!(trace.contains(&alias.to_string()), "{trace}");
     let _listener = far.namespace().run(|| TcpListener::bind(("::", 80))).unwrap().unwrap();
     let _open = web.namespace().run(|| TcpStream::connect((alias, 80))).unwrap().unwrap();
-    let flows = lab.host(3).meshctl(&["flows"]).unwrap();
-    assert!(flows.lines().any(|line| line.contains("lab/web") && line.contains("lab/far:80")), "{flows}");
+    let flows = lab.host(3).meshctl(&["flows", "--all"]).unwrap();
+    assert!(flows.lines().any(|line| line.contains("east/lab/web") && line.contains("80/tcp")), "{flows}");
 }
 
 #[test]
