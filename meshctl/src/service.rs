@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use meshwork_api::client::Client;
-use meshwork_api::service::{HostExport, HostExported};
+use meshwork_api::service::{HostExport, HostExportRequest, HostExported};
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord, protocol_number};
+use meshwork_wire::service_properties::ServiceProperties;
 
 use crate::cli::{ExportArgs, Global, ServiceCommand};
 use crate::output::print;
@@ -28,7 +29,10 @@ pub(crate) fn run(global: &Global, client: &Client, command: &ServiceCommand) ->
         ServiceCommand::Unexport { name } => (name, None),
     };
     let is_export = record.is_some();
-    let done: HostExported = client.post("/v1/services/host", &HostExport { service: key(name), record })?;
+    let mut properties = ServiceProperties::default();
+    properties.spread = matches!(command, ServiceCommand::Export(ExportArgs { spread: true, .. }));
+    let request = HostExportRequest::new(HostExport { service: key(name), record }, properties);
+    let done: HostExported = client.post("/v1/services/host", &request)?;
     if done.hidden && is_export {
         eprintln!("meshctl: warning: other nodes cannot reach the service until you run `meshctl node expose`");
     }

@@ -11,6 +11,7 @@ use meshwork_state::{ExportedService, KnownPeer, NodeState, StateError, Switch, 
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
+use meshwork_wire::service_properties::PropertyList;
 use tokio::sync::oneshot;
 
 /// Why a change was not saved.
@@ -34,6 +35,7 @@ pub(crate) struct Restored {
     pub(crate) ephemeral_nodes: BTreeMap<PeerId, u32>,
     pub(crate) dns_records: BTreeMap<String, Vec<NameRecord>>,
     pub(crate) exports: BTreeMap<String, Vec<ExportedService>>,
+    pub(crate) export_properties: BTreeMap<String, PropertyList>,
     pub(crate) revocations: BTreeMap<String, RevocationRecord>,
     pub(crate) cluster_ranges: BTreeMap<String, Ipv4Net>,
     /// The encoded catalog of pools.
@@ -55,6 +57,7 @@ impl Restored {
             ephemeral_nodes: logged("which peers are ephemeral", state.ephemeral_nodes()).unwrap_or_default(),
             dns_records: logged("the static DNS records", state.names()).unwrap_or_default(),
             exports: logged("the service exports", state.offers()).unwrap_or_default(),
+            export_properties: logged("the properties of exports", state.export_properties()).unwrap_or_default(),
             revocations: logged("the revoked clusters; peers will resend them", state.cut_offs()).unwrap_or_default(),
             cluster_ranges: logged("the ranges of other clusters", state.cluster_ranges()).unwrap_or_default(),
             pools: logged("the pools; peers will resend them", state.pools()).flatten(),
@@ -77,6 +80,8 @@ pub(crate) enum Update {
     DnsRecords(String, Vec<NameRecord>),
     /// Replaces the exports of a source.
     Exports(String, Vec<ExportedService>),
+    /// Replaces their properties too.
+    ExportsWithProperties(String, Vec<ExportedService>, PropertyList),
     Revocation(String, RevocationRecord),
     /// Replaces the ranges in which restricted clusters were first seen.
     ClusterRanges(BTreeMap<String, Ipv4Net>),
@@ -97,6 +102,9 @@ impl Update {
             Self::Peers(peers) => state.update_peers(&peers),
             Self::DnsRecords(name, records) => state.set_name(&name, &records),
             Self::Exports(source, exports) => state.set_offer(&source, &exports),
+            Self::ExportsWithProperties(source, exports, properties) => {
+                state.set_exports(&source, &exports, &properties)
+            }
             Self::Revocation(cluster, record) => state.set_cut_off(&cluster, &record),
             Self::ClusterRanges(ranges) => state.set_cluster_ranges(&ranges),
             Self::Switch(switch, on) => state.set(switch, on),

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
+use meshwork_wire::service_properties::{PropertyList, ServiceProperties};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::service::*;
@@ -74,6 +75,29 @@ pub struct SharedEndpoint {
 
 /// Body of `POST /v1/services/offer`: replaces all of one source's exports on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ServiceExports"))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ExportsRequest {
+    /// The exports.
+    #[serde(flatten)]
+    pub exports: ServiceExports,
+    /// Pairs of service name and properties. The other services have the defaults.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(with = "Vec<(schema::ServiceKey, schema::ServiceProperties)>"))]
+    pub properties: PropertyList,
+}
+
+impl ExportsRequest {
+    /// Without properties, daemons of earlier releases accept it too.
+    #[must_use]
+    pub const fn new(exports: ServiceExports, properties: PropertyList) -> Self {
+        Self { exports, properties }
+    }
+}
+
+/// All of one source's exports on this node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceExports {
@@ -85,6 +109,29 @@ pub struct ServiceExports {
 }
 
 /// Body of `POST /v1/services/host`: sets or removes one manual export.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HostExport"))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostExportRequest {
+    /// The export.
+    #[serde(flatten)]
+    pub export: HostExport,
+    /// Its properties, unless they are the defaults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<schema::ServiceProperties>"))]
+    pub properties: Option<ServiceProperties>,
+}
+
+impl HostExportRequest {
+    /// Default properties are left out, so that daemons of earlier releases accept the request.
+    #[must_use]
+    pub fn new(export: HostExport, properties: ServiceProperties) -> Self {
+        Self { export, properties: (properties != ServiceProperties::default()).then_some(properties) }
+    }
+}
+
+/// One manual export.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

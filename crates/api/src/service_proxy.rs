@@ -2,8 +2,11 @@
 
 use std::net::SocketAddr;
 
+use meshwork_wire::service_properties::PropertyList;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::openapi::schema;
 use crate::service::Services;
 
 /// The state of the service proxy. Counters start with the process.
@@ -40,6 +43,10 @@ pub struct ServicesReport {
     /// The exported services.
     #[serde(flatten)]
     pub exported: Services,
+    /// Pairs of service name and the properties that apply to it. The other exported services have the defaults.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(with = "Vec<(schema::ServiceKey, schema::ServiceProperties)>"))]
+    pub properties: PropertyList,
     /// With `?proxy`, the first 20,000 frontends of the service proxy, sorted by Service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub frontends: Vec<ProxyFrontend>,
@@ -50,7 +57,7 @@ pub struct ServicesReport {
 
 impl From<Services> for ServicesReport {
     fn from(exported: Services) -> Self {
-        Self { exported, frontends: Vec::new(), unlisted_frontends: 0 }
+        Self { exported, properties: Vec::new(), frontends: Vec::new(), unlisted_frontends: 0 }
     }
 }
 

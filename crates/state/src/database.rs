@@ -15,6 +15,7 @@ use meshwork_ipam::{AcceptorState, Change, HeldBlock, Lease, LocalRecord, Origin
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::{NameRecord, PodKey, Ranges, RemovalRecord};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
+use meshwork_wire::service_properties::PropertyList;
 use meshwork_wire::{Incarnation, PeerId, frame};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError, WriteTransaction};
 use serde::Serialize;
@@ -50,6 +51,8 @@ const REVOCATIONS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("cut-
 
 /// This node's Service exports, by source. Absent in older databases.
 const EXPORTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("offers");
+/// The properties of those exports, by source. Absent in older databases.
+const EXPORT_PROPERTIES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("export-properties");
 
 /// Peers' names and endpoints, by peer id. Absent in older databases.
 const PEERS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("peers");
@@ -339,6 +342,20 @@ pub(crate) fn put_exports(
     offered: &[ExportedService],
 ) -> Result<(), Fault> {
     put_named(transaction, EXPORTS, source, offered)
+}
+
+/// Reads the properties of the exports.
+pub(crate) fn export_properties(database: &Database) -> Result<BTreeMap<String, PropertyList>, Fault> {
+    named(database, EXPORT_PROPERTIES)
+}
+
+/// Replaces the properties of one source's exports.
+pub(crate) fn put_export_properties(
+    transaction: &WriteTransaction,
+    source: &str,
+    properties: &PropertyList,
+) -> Result<(), Fault> {
+    put_named(transaction, EXPORT_PROPERTIES, source, properties)
 }
 
 /// Replaces the list stored under `name`. An empty list deletes the row.

@@ -16,6 +16,7 @@ use meshwork_identity::Identity;
 use meshwork_ipam::{Change, Snapshot, VoterRecord};
 use meshwork_wire::cluster::RevocationRecord;
 use meshwork_wire::record::NameRecord;
+use meshwork_wire::service_properties::PropertyList;
 use meshwork_wire::{Incarnation, PeerId};
 use redb::{Database, WriteTransaction};
 use serde::{Deserialize, Serialize};
@@ -256,6 +257,30 @@ impl NodeState {
     /// The write failed.
     pub fn set_offer(&self, source: &str, offered: &[ExportedService]) -> Result<(), StateError> {
         self.write(|transaction| database::put_exports(transaction, source, offered))
+    }
+
+    /// The properties of this node's exports, by source.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub fn export_properties(&self) -> Result<BTreeMap<String, PropertyList>, StateError> {
+        self.read(database::export_properties)
+    }
+
+    /// Replaces the exports of one source together with their properties.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn set_exports(
+        &self,
+        source: &str,
+        exports: &[ExportedService],
+        properties: &PropertyList,
+    ) -> Result<(), StateError> {
+        self.write(|transaction| {
+            database::put_exports(transaction, source, exports)?;
+            database::put_export_properties(transaction, source, properties)
+        })
     }
 
     /// The cluster revocation records.

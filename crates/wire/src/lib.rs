@@ -13,6 +13,7 @@ mod member;
 mod order;
 pub mod record;
 pub mod service;
+pub mod service_properties;
 
 pub use id::{Incarnation, ParsePeerIdError, PeerId};
 pub use member::MemberState;

@@ -478,6 +478,9 @@ pub(crate) struct ExportArgs {
     /// Address of a local pod that serves it; repeatable [default: this host]
     #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) addresses: Vec<IpAddr>,
+    /// Balance over the endpoints of all clusters instead of preferring the client's
+    #[arg(long)]
+    pub(crate) spread: bool,
 }
 
 #[derive(Debug, Subcommand)]

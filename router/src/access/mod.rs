@@ -26,6 +26,7 @@ use meshwork_wire::record::{
     FreeSpace, Groups, Links, NameData, NameRecord, Names, Peers, Pods, Removals, Ring, Seeds, WitnessSets,
 };
 use meshwork_wire::service::Services;
+use meshwork_wire::service_properties::ExportProperties;
 
 use crate::fallback::TcpListeners;
 use crate::floating::FloatingEntries;
@@ -101,6 +102,7 @@ stores! {
     Names: Member, |it, _, records| records.iter().filter_map(address_of).all(|address| it.may_name(address))
         => import::names;
     Services: Member => import::service;
+    ExportProperties: Member;
     LabelRequests: Member;
     PodLabels: Member;
     Controllers: Member;

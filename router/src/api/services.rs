@@ -4,15 +4,15 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use meshwork_api::model::Done;
-use meshwork_api::service::{HostExport, HostExported, ServiceExports};
+use meshwork_api::service::{ExportsRequest, HostExport, HostExportRequest, HostExported, ServiceExports};
 use meshwork_api::service_proxy::ServicesReport;
 use meshwork_dns::zones::services::DOMAIN;
+use meshwork_wire::service_properties::PropertyError;
 use serde::Deserialize;
 
 use super::errors::{ApiError, Body, Reply};
 use super::{Context, Services};
-use crate::node::{ExportError, HOST};
-use crate::store::Update;
+use crate::node::ExportError;
 
 /// The consequence of a failed database write.
 const NOT_SAVED: &str = "the services are exported, but will be lost on restart";
@@ -34,6 +34,12 @@ impl From<ExportError> for ApiError {
     }
 }
 
+impl From<PropertyError> for ApiError {
+    fn from(error: PropertyError) -> Self {
+        Self::bad_request(error.to_string(), "correct the service's properties; nothing was changed")
+    }
+}
+
 /// The frontends are listed only on request, because `mesh-cluster` polls this route.
 #[derive(Debug, Deserialize)]
 pub(super) struct ListQuery {
@@ -41,29 +47,33 @@ pub(super) struct ListQuery {
 }
 
 pub(super) async fn list(State(context): State<Context>, Query(query): Query<ListQuery>) -> Reply<ServicesReport> {
-    let mut report = ServicesReport::from(context.services.node.shared_services().await?);
+    let (exported, properties) = context.services.node.services_with_properties().await?;
+    let mut report = ServicesReport::from(exported);
+    report.properties = properties;
     if let Some(proxy) = query.proxy.and(context.service_proxy) {
         (report.frontends, report.unlisted_frontends) = proxy.frontends().await;
     }
     Ok(Json(report))
 }
 
-pub(super) async fn export(State(services): State<Services>, Body(request): Body<ServiceExports>) -> Reply<Done> {
-    let ServiceExports { source, services: exported } = request;
-    let exported = services.node.set_exports(source.clone(), exported).await??;
-    services.save(Update::Exports(source, exported), NOT_SAVED).await?;
+pub(super) async fn export(State(services): State<Services>, Body(request): Body<ExportsRequest>) -> Reply<Done> {
+    let ServiceExports { source, services: exported } = request.exports;
+    request.properties.iter().try_for_each(|(_, properties)| properties.validate())?;
+    let update = services.node.set_exports(source, exported, request.properties).await??;
+    services.save(update, NOT_SAVED).await?;
     Ok(Json(Done {}))
 }
 
 pub(super) async fn export_from_host(
     State(services): State<Services>,
-    Body(request): Body<HostExport>,
+    Body(request): Body<HostExportRequest>,
 ) -> Reply<HostExported> {
-    let HostExport { service, record } = request;
+    let HostExport { service, record } = request.export;
+    request.properties.iter().try_for_each(|properties| properties.validate())?;
     let name = format!("{}.{}.svc.{DOMAIN}", service.name, service.namespace);
     let mut endpoints = record.iter().flat_map(|record| &record.endpoints);
     let by_host = endpoints.any(|endpoint| endpoint.addresses.is_empty());
-    let Some(exported) = services.node.set_host_export(service, record).await?? else {
+    let Some(update) = services.node.set_host_export(service, record, request.properties).await?? else {
         let message = format!("{name} was not exported with meshctl on this host");
         return Err(ApiError::not_found(
             "unknown_service",
@@ -71,6 +81,6 @@ pub(super) async fn export_from_host(
             "`meshctl service list` shows where it is exported",
         ));
     };
-    services.save(Update::Exports(HOST.to_owned(), exported), NOT_SAVED).await?;
+    services.save(update, NOT_SAVED).await?;
     Ok(Json(HostExported { name, hidden: by_host && services.node.is_hidden().await? }))
 }

@@ -42,10 +42,7 @@ renamed! {
         -> Result<Vec<NameRecord>, StaticRecordError>;
     remove_dns_records as take_name(&mut Self, name: &str, matches: impl Fn(&NameData) -> bool)
         -> Option<Vec<NameRecord>>;
-    set_exports as offer(&mut Self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError>;
     exports_of as offered_by(&Self, source: &str) -> Vec<ExportedService>;
-    set_host_export as offer_by_hand(&mut Self, key: ServiceKey, record: Option<ServiceRecord>)
-        -> Result<Option<Vec<ExportedService>>, ExportError>;
     multicast_links as group_links(&Self) -> BTreeMap<u32, String>;
     watch_multicast_links as other_group_links(&Self) -> Arc<Notify>;
     set_multicast_verdicts as set_group_verdicts(&mut Self, verdicts: Option<Arc<Verdicts>>);
@@ -53,6 +50,26 @@ renamed! {
 }
 
 impl Node {
+    /// Replaces the exports of a source, with default properties.
+    ///
+    /// # Errors
+    /// An export is invalid or does not fit.
+    pub fn offer(&mut self, source: &str, exports: Vec<ExportedService>) -> Result<(), ExportError> {
+        self.set_exports(source, exports, Vec::new())
+    }
+
+    /// Replaces or removes one of the operator's exports, with default properties.
+    ///
+    /// # Errors
+    /// The export is invalid or does not fit.
+    pub fn offer_by_hand(
+        &mut self,
+        key: ServiceKey,
+        record: Option<ServiceRecord>,
+    ) -> Result<Option<Vec<ExportedService>>, ExportError> {
+        self.set_host_export(key, record, None)
+    }
+
     /// Resolves the argument of `meshctl peer remove`.
     pub fn to_remove(&self, name: &str) -> Result<PeerName, NameError> {
         self.removal_target(name, false)

@@ -16,6 +16,7 @@ use meshwork_wire::record::{
     FreeSpace, Groups, Names, Peers, PodKey, Pods, Removals, Ring, Seeds, Store, StoreId, WitnessSets,
 };
 use meshwork_wire::service::Services;
+use meshwork_wire::service_properties::ExportProperties;
 use meshwork_wire::{PeerId, frame};
 
 use super::{FatalError, Node, lease_own_address};
@@ -182,7 +183,7 @@ impl Node {
             }
             Controllers::ID => self.addresses.pods.review(now, &mut self.mesh.writer()),
             PodLabels::ID => self.notify_policy(origin),
-            Services::ID => self.registry.exports_changed(now, &self.mesh, origin),
+            Services::ID | ExportProperties::ID => self.registry.exports_changed(now, &self.mesh, origin),
             _ => {}
         }
     }

@@ -28,6 +28,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::labels::LabelRecord;
 use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
+use meshwork_wire::service_properties::{PropertyList, ServiceProperties};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{ClusterError, EventClock, ExportError, KnownHolders, NameError, Node, StaticRecordError};
@@ -52,7 +53,7 @@ use crate::paths::Permitted;
 use crate::peering::control::inbound_probe::InboundProbes;
 use crate::pools::PoolError;
 use crate::rpc::{self, Call, Method, Outcome, Responder, RpcError};
-use crate::store::WriteResult;
+use crate::store::{Update, WriteResult};
 
 /// Enough for a burst of CNI calls and scrapes.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -292,10 +293,12 @@ impl NodeHandle {
         fn remove_dns_records(name: String, matches: impl Fn(&NameData) -> bool + Send + 'static)
             -> Option<Vec<NameRecord>> = node.remove_dns_records(&name, matches);
         fn shared_services() -> Services = node.shared_services();
-        fn set_exports(source: String, exports: Vec<ExportedService>) -> Result<Vec<ExportedService>, ExportError> =
-            node.set_exports(&source, exports).map(|()| node.exports_of(&source));
-        fn set_host_export(key: ServiceKey, record: Option<ServiceRecord>)
-            -> Result<Option<Vec<ExportedService>>, ExportError> = node.set_host_export(key, record);
+        fn services_with_properties() -> (Services, PropertyList) = (node.shared_services(), node.registry.properties());
+        fn set_exports(source: String, exports: Vec<ExportedService>, properties: PropertyList) -> Result<Update, ExportError> =
+            node.set_exports(&source, exports, properties).map(|()| node.exports.to_save(&source));
+        fn set_host_export(key: ServiceKey, record: Option<ServiceRecord>, properties: Option<ServiceProperties>)
+            -> Result<Option<Update>, ExportError> =
+            node.set_host_export(key, record, properties).map(|found| found.map(|_| node.exports.to_save(super::HOST)));
         fn own_id() -> PeerId = node.mesh.me();
         fn is_excluded(peer: PeerId) -> bool = node.mesh.trust().excludes(peer);
         fn unencrypted_paths(peer: PeerId) -> Permitted =

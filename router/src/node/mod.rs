@@ -222,7 +222,7 @@ impl Node {
             paths: Paths::start(now, &mesh, settings.native_routing, &mut netlink),
             zone: MeshZone::new(now, mesh.me()),
             static_records: StaticRecords::new(now, &mut mesh.writer(), restored.dns_records.clone()),
-            exports: Exports::new(restored.exports.clone()),
+            exports: Exports::new(restored.exports.clone()).with_properties(restored.export_properties.clone()),
             registry: Registry::new(now),
             subscriptions: Subscriptions::new(config.multicast, parts.policy.wait() == PolicyWait::Closed),
             labels: Labels::new(now),

@@ -113,6 +113,7 @@ impl Node {
     }
 
     fn desired(&self, mut features: Features) -> Desired {
+        features.service_affinities = self.registry.affinities();
         let (overlay, view, holders) = (self.overlay(), self.io.allocator.view(), self.floating.holders());
         let narrowed = overlay.clear.iter().flat_map(|clear| clear.peers.keys()).filter_map(|&peer| {
             let claimed = self.paths.claimed.restrict(peer, prefixes_of(&self.mesh, &view, peer));
@@ -220,11 +221,9 @@ impl Node {
             return;
         }
         if let Some((source, exports)) = add_on.last_offer()
-            && self.set_exports(&source, exports).is_ok()
+            && self.set_exports(&source, exports, self.exports.offered_properties(&source)).is_ok()
         {
-            self.io
-                .store
-                .save_in_background("the service exports", Update::Exports(source.clone(), self.exports.of(&source)));
+            self.io.store.save_in_background("the service exports", self.exports.to_save(&source));
         }
         self.dns_addresses_changed();
         self.dirty.paths = true;

@@ -20,6 +20,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::labels::LabelRecord;
 use meshwork_wire::record::{NameData, NameRecord, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
+use meshwork_wire::service_properties::{PropertyList, ServiceProperties};
 use tokio::sync::Notify;
 
 use super::{
@@ -364,12 +365,18 @@ impl Node {
     }
 
     /// Replaces the exports of a source. An endpoint without addresses is the host itself. An error changes nothing.
-    pub(super) fn set_exports(&mut self, source: &str, mut exports: Vec<ExportedService>) -> Result<(), ExportError> {
+    pub(super) fn set_exports(
+        &mut self,
+        source: &str,
+        mut exports: Vec<ExportedService>,
+        properties: PropertyList,
+    ) -> Result<(), ExportError> {
         let now = Instant::now();
         if let Some(add_on) = &mut self.add_on {
             add_on.translate_exports(source, &mut exports);
         }
-        let result = self.exports.replace(now, &mut self.mesh.writer(), &self.io.allocator.view(), source, &exports);
+        let result =
+            self.exports.replace(now, &mut self.mesh.writer(), &self.io.allocator.view(), source, &exports, properties);
         self.registry.exports_changed(now, &self.mesh, self.mesh.me());
         result
     }
@@ -384,9 +391,11 @@ impl Node {
         &mut self,
         key: ServiceKey,
         record: Option<ServiceRecord>,
+        properties: Option<ServiceProperties>,
     ) -> Result<Option<Vec<ExportedService>>, ExportError> {
+        let properties = self.exports.with_host_properties(&key, properties);
         let Some(exports) = self.exports.with_host_export(key, record) else { return Ok(None) };
-        self.set_exports(HOST, exports).map(|()| Some(self.exports.of(HOST)))
+        self.set_exports(HOST, exports, properties).map(|()| Some(self.exports.of(HOST)))
     }
 
     /// `GET /v1/multicast`

@@ -9,10 +9,12 @@ use meshwork_api::quota::{Overflow, divide};
 use meshwork_gossip::PublishError;
 use meshwork_state::ExportedService;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServiceRecord, Services as ServicesStore};
+use meshwork_wire::service_properties::{ExportProperties, PropertyList, ServiceProperties};
 
-use super::{SERVICE_QUOTA, combined, is_label, published_size};
+use super::{SERVICE_QUOTA, combined, is_label, properties, published_size};
 use crate::ipam::allocator::View;
 use crate::membership::{OwnedStore, StoreWriter};
+use crate::store::Update;
 
 /// The source of exports that an operator makes with `meshctl`.
 pub const HOST: &str = "host";
@@ -48,6 +50,8 @@ pub enum ExportError {
 
 pub(crate) struct Exports {
     by_source: BTreeMap<String, Vec<ExportedService>>,
+    /// By source. An entry counts only while its source exports that service.
+    properties: BTreeMap<String, PropertyList>,
     /// What an endpoint without addresses stands for: the node's overlay addresses while the host is exposed.
     host: Vec<IpAddr>,
     overflows: Vec<Overflow>,
@@ -57,9 +61,17 @@ impl OwnedStore for ServicesStore {
     type Writer = Exports;
 }
 
+impl OwnedStore for ExportProperties {
+    type Writer = Exports;
+}
+
 impl Exports {
     pub(crate) fn new(restored: BTreeMap<String, Vec<ExportedService>>) -> Self {
-        Self { by_source: restored, host: Vec::new(), overflows: Vec::new() }
+        Self { by_source: restored, properties: BTreeMap::new(), host: Vec::new(), overflows: Vec::new() }
+    }
+
+    pub(crate) fn with_properties(self, restored: BTreeMap<String, PropertyList>) -> Self {
+        Self { properties: restored, ..self }
     }
 
     /// The exports that are not published.
@@ -71,6 +83,20 @@ impl Exports {
         self.by_source.get(source).cloned().unwrap_or_default()
     }
 
+    pub(crate) fn offered_properties(&self, source: &str) -> PropertyList {
+        self.properties.get(source).cloned().unwrap_or_default()
+    }
+
+    fn properties_of(&self, source: &str) -> impl Iterator<Item = &(ServiceKey, ServiceProperties)> {
+        let exported = BTreeSet::from_iter(self.by_source.get(source).into_iter().flatten().map(|(key, _)| key));
+        self.properties.get(source).into_iter().flatten().filter(move |(key, _)| exported.contains(key))
+    }
+
+    /// The database write that stores a source's exports.
+    pub(crate) fn to_save(&self, source: &str) -> Update {
+        Update::ExportsWithProperties(source.to_owned(), self.of(source), self.properties_of(source).cloned().collect())
+    }
+
     /// Replaces all exports of a source. An error changes nothing.
     pub(crate) fn replace(
         &mut self,
@@ -79,6 +105,7 @@ impl Exports {
         view: &View,
         source: &str,
         exports: &[ExportedService],
+        properties: PropertyList,
     ) -> Result<(), ExportError> {
         if !SOURCES.contains(&source) {
             return Err(ExportError::Source(source.to_owned()));
@@ -87,7 +114,9 @@ impl Exports {
         {
             return Err(ExportError::Name(name.clone()));
         }
-        if let wanted @ MAX_STORED_BYTES.. = meshwork_wire::frame::length(exports) {
+        if let wanted @ MAX_STORED_BYTES.. =
+            meshwork_wire::frame::length(exports).max(meshwork_wire::frame::length(&properties))
+        {
             return Err(ExportError::TooMany { wanted });
         }
         let (held, endpoints) = (local_addresses(view), exports.iter().flat_map(|(_, record)| &record.endpoints));
@@ -98,7 +127,9 @@ impl Exports {
         }
         let before =
             self.by_source.insert(source.to_owned(), with_local_endpoints(source, exports, &held)).unwrap_or_default();
+        let properties_before = self.properties.insert(source.to_owned(), properties).unwrap_or_default();
         self.publish(now, mesh).inspect_err(|_| {
+            self.properties.insert(source.to_owned(), properties_before);
             self.by_source.insert(source.to_owned(), before);
             self.republish(now, mesh);
         })
@@ -116,6 +147,12 @@ impl Exports {
         let since_s = before.as_ref().or(record.as_ref())?.since_s;
         exports.extend(record.map(|record| (key, ServiceRecord { since_s, ..record })));
         Some(exports)
+    }
+
+    /// The properties of the operator's exports, with those of one service replaced or removed.
+    pub(crate) fn with_host_properties(&self, key: &ServiceKey, properties: Option<ServiceProperties>) -> PropertyList {
+        let others = self.properties_of(HOST).filter(|(other, _)| other != key).cloned();
+        others.chain(properties.map(|properties| (key.clone(), properties))).collect()
     }
 
     /// Follows the leases and the host's exposed addresses. Returns the sources that lost endpoints, to be saved.
@@ -174,7 +211,33 @@ impl Exports {
         for (key, _) in published.iter().filter(|(key, _)| !wanted.contains_key(key)) {
             mesh.remove::<ServicesStore>(now, key);
         }
-        Ok(wanted.iter().try_for_each(|(key, record)| mesh.put::<ServicesStore>(now, key, record))?)
+        wanted.iter().try_for_each(|(key, record)| mesh.put::<ServicesStore>(now, key, record))?;
+        Ok(self.publish_properties(now, mesh, &wanted)?)
+    }
+
+    /// Properties have a quota of their own, so that they never displace an export. If both sources give a service properties,
+    /// the operator's apply.
+    fn publish_properties(
+        &mut self,
+        now: Instant,
+        mesh: &mut StoreWriter<'_, Self>,
+        exported: &BTreeMap<ServiceKey, ServiceRecord>,
+    ) -> Result<(), PublishError> {
+        let all = SOURCES.into_iter().flat_map(|source| self.properties_of(source));
+        let all = BTreeMap::from_iter(all.filter(|(key, _)| exported.contains_key(key)).cloned());
+        let (wanted, excess) = divide(&mut { SERVICE_QUOTA }, all, |(key, it)| {
+            (key.namespace.as_str(), properties::published_size(key, it))
+        });
+        let message = "exported from a node without its properties, such as session affinity, because its namespace has used up \
+                       its share of the node's room for them; export fewer labels and annotations";
+        let excess = excess.iter().map(|(key, _)| (&*key.namespace, &*key.name));
+        self.overflows.extend(Overflow::of_node("Service", excess, message));
+        let (wanted, published) =
+            (BTreeMap::from_iter(wanted), Vec::from_iter(mesh.gossip().own::<ExportProperties>()));
+        for (key, _) in published.iter().filter(|(key, _)| !wanted.contains_key(key)) {
+            mesh.remove::<ExportProperties>(now, key);
+        }
+        wanted.iter().try_for_each(|(key, properties)| mesh.put::<ExportProperties>(now, key, properties))
     }
 }
 
@@ -239,7 +302,8 @@ mod tests {
     fn a_rejected_replacement_changes_nothing() {
         let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
         let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
-        let mut replace = |source, services: &[_]| exports.replace(now, &mut mesh.writer(), &view, source, services);
+        let mut replace =
+            |source, services: &[_]| exports.replace(now, &mut mesh.writer(), &view, source, services, Vec::new());
         let web = [service("web", Some(2))];
         replace(HOST, &web).unwrap();
         assert!(matches!(replace("other", &[]), Err(ExportError::Source(_))));
@@ -259,12 +323,29 @@ mod tests {
         let web = (ServiceKey { namespace: "shop".to_owned(), ..key }, ServiceRecord { since_s: 9, ..record });
         let many: Vec<_> =
             (0..6000).map(|number| service(&format!("{number:063}"), Some(2))).chain([web.clone()]).collect();
-        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many).unwrap();
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many, Vec::new()).unwrap();
         assert!(published(mesh.gossip()).contains(&web));
         let overflows = exports.overflows();
         assert!(!overflows.is_empty() && overflows.iter().all(|overflow| overflow.namespace == "default"));
-        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &[web]).unwrap();
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &[web], Vec::new()).unwrap();
         assert_eq!(exports.overflows(), []);
+    }
+
+    #[test]
+    fn large_properties_displace_neither_exports_nor_another_namespaces_properties() {
+        let Fixture { now, mut mesh, .. } = Fixture::new(&[]);
+        let (mut exports, view) = (Exports::new(BTreeMap::new()), view(&[&lease("pod", 2)]));
+        let mut many = Vec::from_iter((0..200).map(|number| service(&number.to_string(), Some(2))));
+        many[0].0.namespace = "shop".to_owned();
+        let mut large = ServiceProperties::default();
+        large.annotations.insert("note".to_owned(), "x".repeat(4000));
+        let list = Vec::from_iter(many.iter().map(|(key, _)| (key.clone(), large.clone())));
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &many, list.clone()).unwrap();
+        assert_eq!(published(mesh.gossip()).len(), many.len());
+        assert!(properties::sanitize(mesh.gossip().own::<ExportProperties>()).contains_key(&many[0].0));
+        assert_eq!(exports.overflows()[0].namespace, "default");
+        exports.replace(now, &mut mesh.writer(), &view, "kubernetes", &[], list).unwrap();
+        assert_eq!(mesh.gossip().own::<ExportProperties>().count(), 0);
     }
 
     #[test]
@@ -272,7 +353,7 @@ mod tests {
         let mut net = Fixture::new(&[]);
         let (me, peer, view) = (net.mesh.me(), net.join(2, &[]), view(&[&lease("pod", 2)]));
         let many = Vec::from_iter((0..1000).map(|number| service(&format!("{number:063}"), Some(2))));
-        Exports::new(BTreeMap::new()).replace(net.now, &mut net.mesh.writer(), &view, HOST, &many).unwrap();
+        Exports::new(BTreeMap::new()).replace(net.now, &mut net.mesh.writer(), &view, HOST, &many, Vec::new()).unwrap();
         net.run(2);
         assert_eq!(crate::services::sanitize(net.peer(peer).gossip_mut().entries_of::<ServicesStore>(me)), many);
     }

@@ -4,6 +4,7 @@
 //! [`ports`], VIPs ([`addresses`]) and ordered endpoints: the local cluster first, then the nearest, then unreachable
 //! nodes. Dead nodes are left out. Equal names in two clusters are one service (KEP-1645). In a conflict the local
 //! cluster wins, then the older export; ages are self-reported, so they never override the local cluster.
+//! [`properties`] can spread a service over all clusters, and let an older trusted export decide its type.
 //!
 //! Exports are untrusted: [`sanitize`] validates them, and all sizes are bounded, with priority for the local cluster
 //! and equal shares for namespaces.
@@ -11,6 +12,7 @@
 pub mod addresses;
 pub(crate) mod exports;
 mod ports;
+pub(crate) mod properties;
 pub(crate) mod registry;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,7 @@ use meshwork_wire::service::{MAX_LABEL_LEN, ServiceEndpoint, ServiceKey, Service
 use meshwork_wire::{PeerId, frame};
 
 use self::ports::{MergedPorts, rearranged};
+use self::properties::{Resolution, Resolutions, is_spread};
 
 pub use crate::compat::services::*;
 
@@ -207,6 +210,21 @@ pub fn combined(mut records: Vec<ServiceRecord>) -> Option<ServiceRecord> {
     Some(ServiceRecord { since_s, is_headless, ports: ports.into_ports(), endpoints })
 }
 
+/// The clusters whose endpoints a VIP uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Clusters<'a> {
+    /// The local cluster, or else the nearest one that has endpoints.
+    Nearest,
+    All,
+    Only(&'a str),
+}
+
+impl Clusters<'_> {
+    const fn of_service(spread: bool) -> Self {
+        if spread { Self::All } else { Self::Nearest }
+    }
+}
+
 /// One node's export of one service.
 type Export<'a> = (&'a Provider, &'a ServiceRecord);
 
@@ -226,11 +244,15 @@ impl Directory {
     /// Builds the directory for a node of `cluster`.
     #[must_use]
     pub fn new(cluster: &str, providers: &[Provider]) -> Self {
-        Self::with_excess(cluster, providers).0
+        Self::with_excess(cluster, providers, &Resolutions::new()).0
     }
 
     /// Also returns the services beyond [`MAX_SERVICES`].
-    fn with_excess<'a>(cluster: &str, providers: &'a [Provider]) -> (Self, Vec<&'a ServiceKey>) {
+    fn with_excess<'a>(
+        cluster: &str,
+        providers: &'a [Provider],
+        resolutions: &Resolutions,
+    ) -> (Self, Vec<&'a ServiceKey>) {
         let mut exports = BTreeMap::<&ServiceKey, Vec<Export<'_>>>::new();
         for provider in providers {
             provider.services.iter().for_each(|(key, record)| exports.entry(key).or_default().push((provider, record)));
@@ -250,7 +272,7 @@ impl Directory {
         by_rank.sort_by_key(|(rank, key, _)| (*rank, *key));
         let mut virtual_addresses = addresses::Plan::default();
         let services = by_rank.into_iter().map(|(_, key, exports)| {
-            let mut service = Service::new(cluster, exports);
+            let mut service = Service::new(cluster, exports, resolutions.get(key));
             service.take_addresses(key, &mut virtual_addresses);
             (key.clone(), service)
         });
@@ -260,19 +282,24 @@ impl Directory {
     /// Builds the NAT table for a node of `cluster`, whose services have priority.
     #[must_use]
     pub fn frontends(&self, cluster: &str, node: PeerId) -> Frontends {
-        self.frontends_with_excess(cluster, node).0
+        self.frontends_with_excess(cluster, node, &Resolutions::new()).0
     }
 
     /// Also returns the services that lack backends because of the limits on NAT entries.
-    fn frontends_with_excess(&self, cluster: &str, node: PeerId) -> (Frontends, BTreeSet<&ServiceKey>) {
+    fn frontends_with_excess(
+        &self,
+        cluster: &str,
+        node: PeerId,
+        resolutions: &Resolutions,
+    ) -> (Frontends, BTreeSet<&ServiceKey>) {
         // Balancing the largest services over fewer endpoints is better than leaving any service without one.
         let limits =
             std::iter::successors(Some(MAX_ENDPOINTS), |limit| Some(limit / 4).filter(|it| *it > MAX_BACKENDS));
         let fits =
             |limit: &usize| self.services.values().map(|it| it.max_entries(*limit)).sum::<usize>() <= MAX_TRANSLATED;
-        let attempt = |limit| (limit, self.frontends_within(cluster, node, limit));
+        let attempt = |limit| (limit, self.frontends_within(cluster, node, limit, resolutions));
         // What fits at no limit must not lower the limit of the others.
-        let hopeless = std::cell::LazyCell::new(|| self.frontends_within(cluster, node, MAX_BACKENDS).1);
+        let hopeless = std::cell::LazyCell::new(|| self.frontends_within(cluster, node, MAX_BACKENDS, resolutions).1);
         let complete =
             limits.filter(fits).map(attempt).find(|(_, (_, excess))| excess.iter().all(|key| hopeless.contains(key)));
         let (limit, (frontends, mut excess)) = complete.unwrap_or_else(|| attempt(MAX_BACKENDS));
@@ -283,7 +310,13 @@ impl Directory {
     }
 
     /// The NAT table with up to `limit` backends per frontend, and the services that do not fit even so.
-    fn frontends_within(&self, cluster: &str, node: PeerId, limit: usize) -> (Frontends, BTreeSet<&ServiceKey>) {
+    fn frontends_within(
+        &self,
+        cluster: &str,
+        node: PeerId,
+        limit: usize,
+        resolutions: &Resolutions,
+    ) -> (Frontends, BTreeSet<&ServiceKey>) {
         let (local, remote): (Vec<_>, Vec<_>) =
             self.services.iter().partition(|(_, service)| service.clusters.contains_key(cluster));
         let services = [local, remote].into_iter().flat_map(|services| {
@@ -291,8 +324,9 @@ impl Directory {
         });
         let (mut frontends, mut translated, mut excess) = (Frontends::default(), 0, BTreeSet::new());
         let mut of_members = BTreeMap::<PeerId, usize>::new();
-        let all =
-            services.flat_map(|(key, service)| service.frontends(node, limit).map(move |frontend| (key, frontend)));
+        let all = services.flat_map(|(key, service)| {
+            service.frontends(node, limit, is_spread(resolutions, key)).map(move |frontend| (key, frontend))
+        });
         for (key, (frontend, mut answering)) in all {
             let wanted = answering.len();
             answering.retain(|(_, endpoint)| {
@@ -317,9 +351,10 @@ impl Directory {
 }
 
 impl Service {
-    fn new(cluster: &str, mut exports: Vec<Export<'_>>) -> Self {
+    fn new(cluster: &str, mut exports: Vec<Export<'_>>, resolution: Option<&Resolution>) -> Self {
         exports.sort_by_key(|export| (rank(cluster, export), &export.0.cluster, export.0.peer));
         let is_headless = exports.first().is_some_and(|(_, record)| record.is_headless);
+        let is_headless = resolution.map_or(is_headless, |resolution| resolution.is_headless);
         let (mut ports, mut conflicts) = (MergedPorts::default(), BTreeSet::new());
         let (mut clusters, mut endpoints) = (BTreeMap::new(), Vec::new());
         for (provider, record) in exports {
@@ -341,6 +376,7 @@ impl Service {
             endpoints
                 .extend(record.endpoints.iter().map(|endpoint| (provider, Endpoint::new(provider, endpoint, &places))));
         }
+        conflicts.extend(resolution.iter().flat_map(|it| &it.conflicts).take(MAX_CONFLICTS - conflicts.len()).cloned());
         let ports = ports.into_ports();
         let mut nearest = BTreeMap::<&str, Reach>::new();
         for (provider, _) in &endpoints {
@@ -365,14 +401,19 @@ impl Service {
     }
 
     /// The frontends on a node, with their backends.
-    fn frontends(&self, node: PeerId, limit: usize) -> impl Iterator<Item = (Frontend, Vec<(SocketAddr, &Endpoint)>)> {
-        let of_clusters = self.clusters.iter().map(|(cluster, addresses)| (Some(cluster.as_str()), addresses));
-        let all = std::iter::once((None, &self.addresses)).chain(of_clusters);
-        let all = all.flat_map(|(cluster, addresses)| addresses.iter().map(move |address| (cluster, *address)));
-        all.flat_map(move |(cluster, address)| {
+    fn frontends(
+        &self,
+        node: PeerId,
+        limit: usize,
+        spread: bool,
+    ) -> impl Iterator<Item = (Frontend, Vec<(SocketAddr, &Endpoint)>)> {
+        let of_clusters = self.clusters.iter().map(|(cluster, addresses)| (Clusters::Only(cluster), addresses));
+        let all = std::iter::once((Clusters::of_service(spread), &self.addresses)).chain(of_clusters);
+        let all = all.flat_map(|(clusters, addresses)| addresses.iter().map(move |address| (clusters, *address)));
+        all.flat_map(move |(clusters, address)| {
             self.ports.iter().enumerate().map(move |(index, port)| {
                 let frontend = Frontend { address, protocol: port.protocol, port: port.port };
-                (frontend, self.chosen(index, address.is_ipv4(), cluster, node, limit))
+                (frontend, self.chosen(index, address.is_ipv4(), clusters, node, limit))
             })
         })
     }
@@ -382,11 +423,11 @@ impl Service {
         &self,
         port: usize,
         is_v4: bool,
-        cluster: Option<&str>,
+        clusters: Clusters<'_>,
         node: PeerId,
         limit: usize,
     ) -> Vec<(SocketAddr, &Endpoint)> {
-        let answering = self.answering(port, is_v4, cluster);
+        let answering = self.answering(port, is_v4, clusters);
         let answering = answering.filter_map(|(index, to)| Some((to, self.endpoints.get(index)?)));
         let mut chosen: Vec<_> = answering.collect::<BTreeMap<_, _>>().into_iter().collect();
         if chosen.len() > limit {
@@ -418,31 +459,39 @@ impl Service {
         (self.addresses, self.clusters) = (all, clusters);
     }
 
-    /// The most preferred endpoints for a port index, optionally within one cluster, with their indexes.
-    fn answering(&self, port: usize, is_v4: bool, cluster: Option<&str>) -> impl Iterator<Item = (usize, SocketAddr)> {
+    /// The most preferred endpoints for a port index, with their indexes.
+    fn answering(&self, port: usize, is_v4: bool, clusters: Clusters<'_>) -> impl Iterator<Item = (usize, SocketAddr)> {
         let serving = move |(index, endpoint): (usize, &'_ Endpoint)| {
             let address = endpoint.addresses.iter().find(|address| address.is_ipv4() == is_v4)?;
             let number = *endpoint.ports.get(port).filter(|number| **number > 0)?;
             Some((index, SocketAddr::new(*address, number)))
         };
         let endpoints = || self.endpoints.iter().enumerate();
-        let eligible = move |endpoint: &Endpoint| cluster.is_none_or(|name| endpoint.cluster == name);
+        let eligible = move |endpoint: &Endpoint| !matches!(clusters, Clusters::Only(name) if endpoint.cluster != name);
         let best = endpoints().find(|(index, endpoint)| eligible(endpoint) && serving((*index, *endpoint)).is_some());
-        let best = best.map(|(_, best)| (best.is_reached, best.cluster.as_str()));
-        let as_good = move |endpoint: &Endpoint| Some((endpoint.is_reached, endpoint.cluster.as_str())) == best;
+        let as_good = move |endpoint: &Endpoint| {
+            best.is_some_and(|(_, best)| {
+                endpoint.is_reached == best.is_reached
+                    && (clusters == Clusters::All || endpoint.cluster == best.cluster)
+            })
+        };
         endpoints().filter(move |(_, endpoint)| as_good(endpoint)).filter_map(serving)
     }
 
-    /// The indexes of the endpoints that local clients use.
+    /// The indexes of the endpoints that local clients use, unless the service is spread.
     #[must_use]
     pub fn used(&self) -> BTreeSet<usize> {
+        self.used_in(Clusters::Nearest)
+    }
+
+    fn used_in(&self, clusters: Clusters<'_>) -> BTreeSet<usize> {
         if self.is_headless {
             let is_any_reached = self.endpoints.iter().any(|endpoint| endpoint.is_reached);
             let endpoints = self.endpoints.iter().enumerate();
             return endpoints.filter(|(_, one)| one.is_reached == is_any_reached).map(|(index, _)| index).collect();
         }
         let ports = (0..self.ports.len()).flat_map(|port| [(port, true), (port, false)]);
-        ports.flat_map(|(port, is_v4)| self.answering(port, is_v4, None)).map(|(index, _)| index).collect()
+        ports.flat_map(|(port, is_v4)| self.answering(port, is_v4, clusters)).map(|(index, _)| index).collect()
     }
 }
 

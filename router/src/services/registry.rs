@@ -17,15 +17,20 @@ use meshwork_state::ExportedService;
 use meshwork_tunnel::{PathState, PathStatus};
 use meshwork_wire::PeerId;
 use meshwork_wire::service::{ServiceKey, Services as ServicesStore, cluster_label, protocol_name};
+use meshwork_wire::service_properties::{ExportProperties, PropertyList};
 
-use super::{Directory, Endpoint, Frontends, Provider, Service, sanitize};
+use super::properties::{self, Affinities, Published, Resolutions, is_spread};
+use super::{Clusters, Directory, Endpoint, Frontends, Provider, Service, sanitize};
 use crate::ipam::allocator::View;
 use crate::ipam::owners::addresses_of;
-use crate::membership::{INITIAL_SYNC_TIMEOUT, Mesh};
+use crate::membership::{Access, INITIAL_SYNC_TIMEOUT, Mesh};
 use crate::support::throttle::Throttle;
 
 /// Time between reachability checks. A path in use is found dead after two seconds.
 const REACH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a silent node keeps the clients that have affinity to it. An idle path is silent during its next handshake.
+const AFFINITY_GRACE: Duration = Duration::from_secs(2);
 
 /// What a rebuild changed.
 pub(crate) struct Changes {
@@ -35,12 +40,19 @@ pub(crate) struct Changes {
 
 pub(crate) struct Registry {
     exports: BTreeMap<PeerId, Vec<ExportedService>>,
+    properties: BTreeMap<PeerId, Published>,
     /// The distance to each exporter that is not dead.
     reach: BTreeMap<PeerId, Reach>,
     reach_at: Instant,
+    /// The exporters that have just fallen silent, each with the end of its [`AFFINITY_GRACE`].
+    newly_silent: BTreeMap<PeerId, Instant>,
+    /// The end of [`Affinities::is_provisional`]. Address ownership can arrive after the initial sync.
+    provisional_until: Option<Instant>,
     is_dirty: bool,
     throttle: Throttle,
     directory: Directory,
+    resolutions: Resolutions,
+    affinities: Arc<Affinities>,
     frontends: Option<Arc<Frontends>>,
     overflows: Vec<Overflow>,
     /// `None` once the initial sync is over.
@@ -49,15 +61,20 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn new(now: Instant) -> Self {
-        let (exports, reach, directory, overflows) = Default::default();
+        let (exports, properties, reach, directory, resolutions, affinities, overflows) = Default::default();
         let (throttle, sync_deadline) = (Throttle::new(now), Some(now + INITIAL_SYNC_TIMEOUT));
         Self {
             exports,
+            properties,
             reach,
             reach_at: now,
+            newly_silent: BTreeMap::new(),
+            provisional_until: sync_deadline,
             is_dirty: true,
             throttle,
             directory,
+            resolutions,
+            affinities,
             frontends: None,
             overflows,
             sync_deadline,
@@ -67,10 +84,13 @@ impl Registry {
     pub(crate) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         let check = (!self.exports.is_empty()).then_some(self.reach_at);
         let rebuild = self.is_dirty.then(|| self.throttle.ready_at().max(now));
-        [check, rebuild, self.sync_deadline].into_iter().flatten().min()
+        [check, rebuild, self.sync_deadline, self.provisional_until].into_iter().flatten().min()
     }
 
     pub(crate) fn exports_changed(&mut self, now: Instant, mesh: &Mesh, node: PeerId) {
+        let published = properties::sanitize(mesh.gossip().entries_of::<ExportProperties>(node));
+        self.is_dirty |= self.properties.remove(&node).unwrap_or_default() != published;
+        self.properties.extend((!published.is_empty()).then_some((node, published)));
         let exports = sanitize(mesh.gossip().entries_of::<ServicesStore>(node));
         let before = if exports.is_empty() { self.exports.remove(&node) } else { self.exports.insert(node, exports) };
         if before.as_ref() != self.exports.get(&node) {
@@ -89,11 +109,17 @@ impl Registry {
     pub(crate) fn poll(&mut self, now: Instant, mesh: &Mesh, tunnel: impl Fn(PeerId) -> Option<PathStatus>) -> bool {
         if now >= self.reach_at && !self.exports.is_empty() {
             self.reach_at = now + REACH_INTERVAL;
-            let reach =
+            let reach: BTreeMap<_, _> =
                 self.exports.keys().filter_map(|&node| Some((node, reach(mesh, node, tunnel(node))?))).collect();
+            let silent = reach.iter().filter(|(node, it)| **it == Reach::Silent && self.reach.get(node) != Some(it));
+            self.newly_silent.extend(silent.map(|(node, _)| (*node, now + AFFINITY_GRACE)));
+            let count = self.newly_silent.len();
+            self.newly_silent.retain(|node, until| now < *until && reach.get(node) == Some(&Reach::Silent));
+            self.is_dirty |= self.newly_silent.len() < count;
             self.is_dirty |= std::mem::replace(&mut self.reach, reach) != self.reach;
         }
         self.is_dirty |= self.sync_deadline.take_if(|at| now >= *at || mesh.is_synced()).is_some();
+        self.is_dirty |= self.provisional_until.take_if(|at| now >= *at).is_some();
         self.is_dirty && now >= self.throttle.ready_at()
     }
 
@@ -101,10 +127,12 @@ impl Registry {
         self.is_dirty = false;
         let providers = self.reach.iter().filter_map(|(node, reach)| self.provider(mesh, view, *node, *reach));
         let (cluster, providers) = (&mesh.config().cluster, Vec::from_iter(providers));
-        let (directory, mut excess) = Directory::with_excess(cluster, &providers);
+        let is_trusted = |peer| mesh.gossip().grants(peer, Access::Trusted);
+        self.resolutions = properties::resolve(cluster, &providers, &self.properties, is_trusted);
+        let (directory, mut excess) = Directory::with_excess(cluster, &providers, &self.resolutions);
         let frontends = self.sync_deadline.is_none().then(|| {
             let had_others = self.frontends.as_ref().is_some_and(|before| before.are_any());
-            let (frontends, incomplete) = directory.frontends_with_excess(cluster, mesh.me());
+            let (frontends, incomplete) = directory.frontends_with_excess(cluster, mesh.me(), &self.resolutions);
             excess.extend(incomplete);
             Arc::new(Frontends { had_others, ..frontends })
         });
@@ -112,12 +140,39 @@ impl Registry {
                        mesh's exported services or of their NAT entries; export fewer Services or ports";
         self.overflows =
             Overflow::of_cluster("Service", excess.iter().map(|key| (&*key.namespace, &*key.name)), message);
-        let changes = Changes { dns: directory != self.directory, frontends: frontends != self.frontends };
+        let affinities = frontends.as_ref().map(|it| self.build_affinities(mesh, providers, &directory, it));
+        let affinities = Arc::new(affinities.unwrap_or_default());
+        let changes = Changes {
+            dns: directory != self.directory,
+            frontends: frontends != self.frontends || affinities != self.affinities,
+        };
         self.directory = directory;
         if changes.frontends {
-            self.frontends = frontends;
+            (self.frontends, self.affinities) = (frontends, affinities);
         }
         changes
+    }
+
+    fn build_affinities(
+        &self,
+        mesh: &Mesh,
+        mut providers: Vec<Provider>,
+        directory: &Directory,
+        frontends: &Frontends,
+    ) -> Affinities {
+        let is_provisional = self.provisional_until.is_some() && frontends.are_any();
+        let mut affinities = Affinities { is_provisional, ..Affinities::default() };
+        properties::add_affinities(&mut affinities, directory, &self.resolutions, frontends);
+        if !affinities.by_frontend.is_empty() && !self.newly_silent.is_empty() {
+            // The backends that these nodes would have if they answered keep their clients too.
+            for provider in providers.iter_mut().filter(|provider| self.newly_silent.contains_key(&provider.peer)) {
+                provider.reach = Reach::by_magnitude(None);
+            }
+            let (directory, _) = Directory::with_excess(&mesh.config().cluster, &providers, &self.resolutions);
+            let (frontends, _) = directory.frontends_with_excess(&mesh.config().cluster, mesh.me(), &self.resolutions);
+            properties::add_affinities(&mut affinities, &directory, &self.resolutions, &frontends);
+        }
+        affinities
     }
 
     /// Charges the time spent on a rebuild to the CPU throttle.
@@ -130,6 +185,16 @@ impl Registry {
         self.frontends.clone()
     }
 
+    pub(crate) fn affinities(&self) -> Arc<Affinities> {
+        Arc::clone(&self.affinities)
+    }
+
+    /// The properties that apply to the services of the [`Self::report`].
+    pub(crate) fn properties(&self) -> PropertyList {
+        let listed = self.resolutions.iter().filter(|(key, _)| self.directory.services.contains_key(key));
+        listed.map(|(key, resolution)| (key.clone(), resolution.properties.clone())).collect()
+    }
+
     pub(crate) fn overflows(&self) -> Vec<Overflow> {
         self.overflows.clone()
     }
@@ -139,7 +204,11 @@ impl Registry {
     }
 
     pub(crate) fn report(&self, mesh: &Mesh) -> ServicesModel {
-        let services = self.directory.services.iter().map(|(key, service)| model(mesh, key, service));
+        let services = self
+            .directory
+            .services
+            .iter()
+            .map(|(key, service)| model(mesh, key, service, is_spread(&self.resolutions, key)));
         ServicesModel { api: API_VERSION, services: services.collect() }
     }
 
@@ -167,8 +236,8 @@ fn reach(mesh: &Mesh, node: PeerId, path: Option<PathStatus>) -> Option<Reach> {
     }
 }
 
-fn model(mesh: &Mesh, key: &ServiceKey, service: &Service) -> SharedService {
-    let used = service.used();
+fn model(mesh: &Mesh, key: &ServiceKey, service: &Service, spread: bool) -> SharedService {
+    let used = service.used_in(Clusters::of_service(spread));
     let endpoint = |(index, endpoint): (usize, &Endpoint)| SharedEndpoint {
         addresses: endpoint.addresses.clone(),
         hostname: endpoint.hostname.clone(),
@@ -216,10 +285,60 @@ fn dns_record(key: &ServiceKey, service: &Service) -> names::SharedService {
 
 #[cfg(test)]
 mod tests {
-    use meshwork_wire::service::{ServiceEndpoint, ServiceRecord};
+    use meshwork_wire::service::{ServiceEndpoint, ServicePort, ServiceRecord};
+    use meshwork_wire::service_properties::ServiceProperties;
 
     use super::*;
     use crate::testing::{Fixture, ring};
+
+    fn handshaking(peer: PeerId) -> PathStatus {
+        PathStatus {
+            peer,
+            state: PathState::Handshaking,
+            endpoint: None,
+            via: Vec::new(),
+            room: None,
+            cipher: None,
+            rtt: None,
+            jitter: None,
+            loss: None,
+            heard: None,
+            handshake_age: None,
+            sent_bytes: 0,
+            sent_packets: 0,
+            received_bytes: 0,
+            received_packets: 0,
+            reason: String::new(),
+            ways: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_silent_node_keeps_its_clients_only_for_the_grace_period() {
+        let mut net = Fixture::new(&[]);
+        let (nodes, mut sticky) = ([2, 3].map(|number| (number, net.join(number, &[]))), ServiceProperties::default());
+        sticky.affinity_s = Some(60);
+        let (key, mut registry) = (ServiceKey { namespace: "shop".into(), name: "web".into() }, Registry::new(net.now));
+        for (block, node) in nodes {
+            let addresses = vec![[10, 32, block, 5].into()];
+            let endpoints = vec![ServiceEndpoint { addresses, hostname: String::new(), ports: vec![80] }];
+            let ports = vec![ServicePort { name: String::new(), protocol: 6, port: 80 }];
+            net.publish::<ServicesStore>(
+                node,
+                &key,
+                &ServiceRecord { since_s: 1, is_headless: false, ports, endpoints },
+            );
+            net.publish::<ExportProperties>(node, &key, &sticky);
+            registry.exports_changed(net.now, &net.mesh, node);
+        }
+        let view = ring(&[(nodes[0].1, "10.32.2.0/24"), (nodes[1].1, "10.32.3.0/24")]);
+        let path = |node| (node == nodes[0].1).then(|| handshaking(node));
+        for (elapsed, backends) in [(Duration::ZERO, 2), (AFFINITY_GRACE, 1)] {
+            assert!(registry.poll(net.now + INITIAL_SYNC_TIMEOUT + elapsed, &net.mesh, path));
+            assert!(registry.rebuild(&net.mesh, &view).frontends && !registry.affinities.is_provisional);
+            assert_eq!(registry.affinities.by_frontend.first_key_value().unwrap().1.backends.len(), backends);
+        }
+    }
 
     #[test]
     fn only_owned_endpoints_are_used_and_only_exporters_cause_rebuilds() {

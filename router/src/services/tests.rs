@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use meshwork_wire::service_properties::ServiceProperties;
 use proptest::prelude::*;
 
 use super::*;
@@ -93,6 +94,57 @@ fn an_older_remote_export_does_not_override_a_local_one() {
     assert_eq!((there.is_headless, &*there.ports), (true, &[port("http", 81)][..]), "there it is as they say");
 }
 
+/// The properties that one node publishes for `web`.
+fn published(peer: u8, set: impl FnOnce(&mut ServiceProperties)) -> (PeerId, properties::Published) {
+    let mut properties = ServiceProperties::default();
+    set(&mut properties);
+    (PeerId([peer; 16]), [(key("web"), properties)].into())
+}
+
+#[test]
+fn only_a_service_export_yields_and_only_to_an_older_trusted_cluster() {
+    let older = ServiceRecord { is_headless: true, ..record(1, vec![port("http", 81)], &[]) };
+    let providers = [provider(1, "a", NEAR, record(7, vec![port("http", 80)], &[])), provider(2, "b", NEAR, older)];
+    for (is_object, is_trusted, yields) in [(true, true, true), (true, false, false), (false, true, false)] {
+        let all = [published(1, |it| it.is_service_export = is_object), published(2, |it| it.spread = true)];
+        let resolutions = properties::resolve("a", &providers, &all.into(), |peer| is_trusted || peer.0[0] == 1);
+        let service = &Directory::with_excess("a", &providers, &resolutions).0.services[&key("web")];
+        assert_eq!((service.is_headless, is_spread(&resolutions, &key("web"))), (yields, yields));
+        assert_eq!(service.ports, [port("http", 80)]);
+        assert!(service.conflicts.iter().any(|conflict| conflict.ends_with("in Spread")));
+    }
+}
+
+#[test]
+fn a_restricted_clusters_labels_are_not_imported() {
+    let providers = [provider(2, "b", NEAR, record(1, Vec::new(), &[]))];
+    let all = [published(2, |it| it.labels = [("a".to_owned(), "b".to_owned())].into())].into();
+    for is_trusted in [true, false] {
+        let resolution = &properties::resolve("a", &providers, &all, |_| is_trusted)[&key("web")];
+        assert_eq!((resolution.properties.labels.len(), resolution.conflicts.len()), (usize::from(is_trusted), 0));
+    }
+}
+
+#[test]
+fn spreading_and_affinity_include_earlier_releases_but_no_unreachable_node() {
+    let providers = [(1, "a", NEAR), (2, "a", NEAR), (3, "b", FAR), (4, "c", Reach::Silent)]
+        .map(|(peer, cluster, reach)| provider(peer, cluster, reach, record(1, vec![port("", 80)], &[(peer, &[80])])));
+    for (spread, preferred) in [(false, 2), (true, 3)] {
+        let all = [published(2, |it| (it.spread, it.affinity_s) = (spread, Some(9)))];
+        let resolutions = properties::resolve("a", &providers, &all.into(), |_| true);
+        let directory = Directory::with_excess("a", &providers, &resolutions).0;
+        let frontends = directory.frontends_with_excess("a", NODE, &resolutions).0;
+        let mut affinities = properties::Affinities::default();
+        properties::add_affinities(&mut affinities, &directory, &resolutions, &frontends);
+        let service = &directory.services[&key("web")];
+        let counts = [service.addresses[0], service.clusters["b"][0]].map(|address| {
+            let frontend = Frontend { address, protocol: 6, port: 80 };
+            (frontends.answering[&frontend].len(), affinities.by_frontend[&frontend].backends.len())
+        });
+        assert_eq!(counts, [(preferred, 3), (1, 1)]);
+    }
+}
+
 #[test]
 fn older_remote_services_do_not_evict_local_ones() {
     let empty = || record(0, Vec::new(), &[]);
@@ -115,8 +167,8 @@ fn one_namespace_takes_neither_all_services_nor_all_nat_entries() {
         node.services.extend((0..count).map(greedy));
         let providers = [node];
         assert_eq!(sent_to(&providers), [(1, 8080)]);
-        let (directory, mut excess) = Directory::with_excess("a", &providers);
-        excess.extend(directory.frontends_with_excess("a", NODE).1);
+        let (directory, mut excess) = Directory::with_excess("a", &providers, &Resolutions::new());
+        excess.extend(directory.frontends_with_excess("a", NODE, &Resolutions::new()).1);
         assert!(!excess.is_empty() && excess.iter().all(|key| key.namespace == "greedy"), "{excess:?}");
     }
 }
@@ -157,7 +209,7 @@ fn every_endpoint_is_used_unless_the_nat_table_is_full() {
         let web = record(1, (1..=ports).map(|number| port("", number)).collect(), &[]);
         let directory =
             Directory::new("a", &[provider(1, "a", NEAR, ServiceRecord { endpoints: endpoints.collect(), ..web })]);
-        let (mut frontends, excess) = directory.frontends_with_excess("a", NODE);
+        let (mut frontends, excess) = directory.frontends_with_excess("a", NODE, &Resolutions::new());
         assert_eq!(frontends.answering.len(), 2 * usize::from(ports));
         (BTreeSet::from_iter(frontends.answering.pop_first().unwrap().1), excess.len())
     };

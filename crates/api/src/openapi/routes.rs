@@ -120,10 +120,10 @@ pub(super) fn describe(api: &mut Document) {
         .optional("proxy", "Also list the frontends of the service proxy: `?proxy`")
         .returns::<crate::service_proxy::ServicesReport>();
     api.post("/v1/services/offer", "Replace all exports of one source")
-        .body::<service::ServiceExports>()
+        .body::<service::ExportsRequest>()
         .returns::<model::Done>();
     api.post("/v1/services/host", "Set or remove one export")
-        .body::<service::HostExport>()
+        .body::<service::HostExportRequest>()
         .returns::<service::HostExported>();
 
     api.get("/v1/policy", "List policies (proxied to mesh-npc)").returns::<policy::PolicyList>();

@@ -50,6 +50,23 @@ mirror! {
     ServiceEndpoint = service::ServiceEndpoint { addresses: Vec<IpAddr>, hostname: String, ports: Vec<u16> }
 }
 
+/// How an exported service is balanced, and what its ServiceImport shows.
+#[derive(Default, JsonSchema)]
+#[serde(default)]
+pub(crate) struct ServiceProperties {
+    /// Whether a ServiceExport object made the export. Its type and properties then yield to an older export.
+    is_service_export: bool,
+    /// Whether clients use the endpoints of all clusters instead of preferring their own.
+    spread: bool,
+    /// The timeout of session affinity, from 1 to 86,400 seconds.
+    affinity_s: Option<u32>,
+    /// Whether `internalTrafficPolicy` is `Local`.
+    is_node_local: bool,
+    traffic_distribution: Option<String>,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+}
+
 /// The verdict of `mesh-npc` for one connection. It is `deny` if either address family is denied.
 #[derive(JsonSchema)]
 pub(super) struct PolicyVerdict {

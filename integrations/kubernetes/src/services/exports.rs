@@ -9,12 +9,19 @@ use kube::ResourceExt;
 use kube::api::DynamicObject;
 use meshwork_kubernetes::ObjectKey;
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord, protocol_number};
+use meshwork_wire::service_properties::{PropertyError, ServiceProperties};
 
 use super::conditions::Condition;
 use super::slices::Slice;
 
 /// Exports a Service without a ServiceExport.
 const ANNOTATION: &str = "meshwork/export";
+
+/// Balances over all clusters. The value on a ServiceExport overrides the one on its Service.
+const SPREAD: &str = "meshwork/spread";
+
+/// The API server's default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
+const DEFAULT_AFFINITY_S: u32 = 10_800;
 
 /// The relevant fields of a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,14 +32,44 @@ pub(super) struct ServiceInfo {
     pub(super) is_alias: bool,
     pub(super) is_headless: bool,
     pub(super) ports: Vec<ServicePort>,
+    pub(super) properties: ServiceProperties,
 }
 
 /// The relevant fields of a ServiceExport.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Export {
     since_s: u64,
     /// Its current conditions, which any node may have written.
     pub(super) conditions: Vec<Condition>,
+    spread: Option<bool>,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+    /// Why its labels and annotations are left out.
+    pub(super) metadata_error: Option<PropertyError>,
+}
+
+impl Export {
+    fn read(export: &DynamicObject) -> Self {
+        let map = |field: &str| serde_json::from_value(export.data["spec"][field].clone()).unwrap_or_default();
+        let mut metadata = ServiceProperties::default();
+        (metadata.labels, metadata.annotations) = (map("exportedLabels"), map("exportedAnnotations"));
+        // The CRD accepts any text, and the daemon would refuse all of the node's exports because of it.
+        let metadata_error = metadata.validate().err();
+        let ServiceProperties { labels, annotations, .. } =
+            if metadata_error.is_none() { metadata } else { ServiceProperties::default() };
+        let (since_s, conditions) = (created(&export.metadata), Condition::all_of(export));
+        Self { since_s, conditions, spread: spread(export), labels, annotations, metadata_error }
+    }
+
+    /// The properties with which it exports its Service.
+    pub(super) fn properties(&self, service: &ServiceInfo) -> ServiceProperties {
+        let mut properties = service.properties.clone();
+        properties.is_service_export = true;
+        properties.spread = self.spread.unwrap_or(properties.spread);
+        properties.labels.clone_from(&self.labels);
+        properties.annotations.clone_from(&self.annotations);
+        properties
+    }
 }
 
 /// A cache of all Services, and of the endpoints of exported ones.
@@ -61,6 +98,7 @@ impl Exports {
             is_alias: spec.and_then(|spec| spec.type_.as_deref()) == Some("ExternalName"),
             is_headless: spec.and_then(|spec| spec.cluster_ip.as_deref()) == Some("None"),
             ports: spec.and_then(|spec| spec.ports.as_ref()).into_iter().flatten().filter_map(port).collect(),
+            properties: properties(service),
         };
         let key = key_of(ObjectKey::of(service));
         if spec.is_none() {
@@ -102,7 +140,7 @@ impl Exports {
 
     /// Stores a ServiceExport.
     pub(super) fn put_export(&mut self, export: &DynamicObject) -> bool {
-        let facts = Export { since_s: created(&export.metadata), conditions: Condition::all_of(export) };
+        let facts = Export::read(export);
         self.exports.insert(key_of(ObjectKey::of(export)), facts.clone()) != Some(facts)
     }
 
@@ -158,6 +196,14 @@ impl Exports {
         records.filter(|(_, record)| is_leader || !record.endpoints.is_empty()).collect()
     }
 
+    /// The properties of an exported Service, unless they are the defaults.
+    pub(super) fn properties(&self, key: &ServiceKey) -> Option<ServiceProperties> {
+        let service = self.services.get(key)?;
+        let properties = self.exports.get(key).map_or_else(|| service.properties.clone(), |it| it.properties(service));
+        // A later Kubernetes may allow values that would make the daemon refuse the whole request.
+        (properties != ServiceProperties::default() && properties.validate().is_ok()).then_some(properties)
+    }
+
     /// Merges a pod's IPv4 and IPv6 addresses, which are in separate slices, into one endpoint.
     fn endpoints(&self, service: &ServiceKey, ports: &[ServicePort], is_leader: bool) -> Vec<ServiceEndpoint> {
         let mut found: BTreeMap<String, ServiceEndpoint> = BTreeMap::new();
@@ -177,6 +223,22 @@ impl Exports {
         }
         found.into_values().collect()
     }
+}
+
+fn spread(object: &impl ResourceExt) -> Option<bool> {
+    object.annotations().get(SPREAD).map(|value| value == "true")
+}
+
+fn properties(service: &Service) -> ServiceProperties {
+    let mut properties = ServiceProperties::default();
+    let Some(spec) = &service.spec else { return properties };
+    let timeout = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
+    let timeout_s = timeout.and_then(|seconds| u32::try_from(seconds).ok()).unwrap_or(DEFAULT_AFFINITY_S);
+    properties.affinity_s = (spec.session_affinity.as_deref() == Some("ClientIP")).then_some(timeout_s);
+    properties.is_node_local = spec.internal_traffic_policy.as_deref() == Some("Local");
+    properties.traffic_distribution.clone_from(&spec.traffic_distribution);
+    properties.spread = spread(service).unwrap_or_default();
+    properties
 }
 
 fn key_of(ObjectKey { namespace, name }: ObjectKey) -> ServiceKey {
@@ -258,6 +320,22 @@ mod tests {
         }
         exports.put_export(&export("web"));
         assert_eq!((exports.demand().len(), exports.all().count()), (1, 0), "the Service is not reported as missing");
+    }
+
+    #[test]
+    fn a_service_export_overrides_spreading_and_loses_only_invalid_metadata() {
+        let (mut exports, key) = (Exports::of_node("n1"), key_of(ObjectKey::of(&web())));
+        exports.put_service(&web());
+        assert_eq!(exports.properties(&key), None);
+        exports.put_service(&service("web", json!({ SPREAD: "true" }), json!({ "sessionAffinity": "ClientIP" })));
+        for (annotation, label, expected) in [(None, "gold", (true, 1)), (Some("false"), "not valid", (false, 0))] {
+            let mut export = export("web").data(json!({ "spec": { "exportedLabels": { "tier": label } } }));
+            export.annotations_mut().extend(annotation.map(|value| (SPREAD.to_owned(), value.to_owned())));
+            assert!(exports.put_export(&export));
+            let properties = exports.properties(&key).unwrap();
+            assert_eq!((properties.spread, properties.labels.len()), expected);
+            assert_eq!(properties.affinity_s, Some(DEFAULT_AFFINITY_S));
+        }
     }
 
     #[test]

@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
 use kube::{Api, Client};
-use meshwork_api::service::Services;
 use meshwork_kubernetes::{ObjectKey, Watch, WatchEvent};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
-use super::imports::{self, IMPORT, MANAGED_BY, Name, Object, SLICE};
+use super::imports::{self, IMPORT, Imports, MANAGED_BY, Name, Object, SLICE};
 use super::leader::FIELD_MANAGER;
 use super::{WatchCache, kind};
 use crate::error::has_code;
@@ -91,7 +90,7 @@ impl Importer {
     }
 
     /// Runs one pass. `uptime_s` is the daemon's uptime.
-    pub(super) async fn reconcile(&mut self, shared: &Services, uptime_s: f64) -> kube::Result<()> {
+    pub(super) async fn reconcile(&mut self, shared: &Imports, uptime_s: f64) -> kube::Result<()> {
         if self.observed().listed.len() < self.watches.len() {
             return Ok(());
         }
@@ -100,11 +99,16 @@ impl Importer {
             (self.kind, self.discovered_at) = (kind(&self.client, IMPORT).await?, lists);
         }
         let Some(kind) = &self.kind else { return Ok(()) };
-        let here = shared.services.iter().filter(|service| self.observed().namespaces.contains(&service.namespace));
+        let here = shared.values().filter(|it| self.observed().namespaces.contains(&it.service.namespace));
         let wanted: BTreeMap<Name, Object> = here.flat_map(|one| imports::of(one, &kind.api_version)).collect();
+        let mut outcome = Ok(());
         for (name, object) in &wanted {
             if self.observed().present.entry(name.clone()).or_default().as_ref() != Some(object) {
-                self.write(name, object).await?;
+                // A namespace that is being deleted or is over its quota must not hold up the others.
+                if let Err(error) = self.write(name, object).await {
+                    outcome = Err(error);
+                    continue;
+                }
                 // If the object was deleted meanwhile, the next pass writes it again.
                 self.observed().present.entry(name.clone()).and_modify(|known| *known = Some(object.clone()));
             }
@@ -117,14 +121,25 @@ impl Importer {
                 _ => drop(self.observed().present.remove(&name)),
             }
         }
-        Ok(())
+        outcome
     }
 
     async fn write(&self, name: &Name, object: &Object) -> kube::Result<()> {
         let (api, parameters) = (self.api(name), PatchParams::apply(FIELD_MANAGER).force());
-        api.patch(&name.name, &parameters, &Patch::Apply(&object.body)).await?;
+        let reduced = |object| Patch::Apply(imports::without_recent_fields(object));
+        match api.patch(&name.name, &parameters, &Patch::Apply(&object.body)).await {
+            Err(error) if is_unknown_field(&error) => {
+                api.patch(&name.name, &parameters, &reduced(&object.body)).await?
+            }
+            result => result?,
+        };
         if let Some(status) = &object.status {
-            api.patch_status(&name.name, &parameters, &Patch::Apply(status)).await?;
+            match api.patch_status(&name.name, &parameters, &Patch::Apply(status)).await {
+                Err(error) if is_unknown_field(&error) => {
+                    api.patch_status(&name.name, &parameters, &reduced(status)).await?
+                }
+                result => result?,
+            };
         }
         Ok(())
     }
@@ -133,6 +148,11 @@ impl Importer {
         let resource = self.kind.clone().filter(|_| name.kind == IMPORT).unwrap_or_else(slice);
         Api::namespaced_with(self.client.clone(), &name.namespace, &resource)
     }
+}
+
+/// Server-side apply has no status code of its own for this error.
+fn is_unknown_field(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.message.contains("field not declared in schema"))
 }
 
 fn slice() -> ApiResource {

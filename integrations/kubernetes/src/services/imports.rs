@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use meshwork_api::service::{SharedEndpoint, SharedPort, SharedService};
-use meshwork_wire::service::cluster_label;
+use meshwork_api::service_proxy::ServicesReport;
+use meshwork_wire::service::{ServiceKey, cluster_label};
+use meshwork_wire::service_properties::ServiceProperties;
 use serde_json::{Value, json};
 
 /// The label by which managed objects are listed and cleaned up.
@@ -16,6 +18,26 @@ const MAX_ENDPOINTS: usize = 100;
 /// Kinds of the objects.
 pub(super) const IMPORT: &str = "ServiceImport";
 pub(super) const SLICE: &str = "EndpointSlice";
+
+/// A service of the mesh, with the properties that apply to it in this cluster.
+pub(super) struct Imported {
+    pub(super) service: SharedService,
+    pub(super) properties: ServiceProperties,
+}
+
+/// All services of the mesh.
+pub(super) type Imports = BTreeMap<ServiceKey, Imported>;
+
+/// Pairs each service with its properties.
+pub(super) fn read(report: ServicesReport) -> Imports {
+    let mut properties = BTreeMap::from_iter(report.properties);
+    let imports = report.exported.services.into_iter().map(|service| {
+        let key = ServiceKey { namespace: service.namespace.clone(), name: service.name.clone() };
+        let properties = properties.remove(&key).unwrap_or_default();
+        (key, Imported { service, properties })
+    });
+    imports.collect()
+}
 
 /// Identifies an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +56,8 @@ pub(super) struct Object {
 }
 
 /// The desired objects for one Service.
-pub(super) fn of(service: &SharedService, api_version: &str) -> Vec<(Name, Object)> {
-    let import = Object { body: import(service, api_version), status: Some(status(service, api_version)) };
+pub(super) fn of(Imported { service, properties }: &Imported, api_version: &str) -> Vec<(Name, Object)> {
+    let import = Object { body: import(service, properties, api_version), status: Some(status(service, api_version)) };
     let slices = slices(service).into_iter().map(|body| (SLICE, Object { body, status: None }));
     let named = [(IMPORT, import)].into_iter().chain(slices).map(|(kind, object)| {
         let name = object.body["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -50,23 +72,56 @@ fn status(service: &SharedService, api_version: &str) -> Value {
         "apiVersion": api_version,
         "kind": IMPORT,
         "metadata": { "name": service.name },
-        "status": { "clusters": clusters.collect::<Vec<_>>() },
+        "status": { "clusters": clusters.collect::<Vec<_>>(), "endpointSliceObjects": "Present" },
     })
 }
 
-fn import(service: &SharedService, api_version: &str) -> Value {
+fn import(service: &SharedService, properties: &ServiceProperties, api_version: &str) -> Value {
     let ports =
         service.ports.iter().map(|port| json!({ "name": port.name, "protocol": protocol(port), "port": port.port }));
-    json!({
+    let mut labels = properties.labels.clone();
+    labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
+    let mut import = json!({
         "apiVersion": api_version,
         "kind": IMPORT,
-        "metadata": { "name": service.name, "namespace": service.namespace, "labels": { MANAGED_BY.0: MANAGED_BY.1 } },
+        "metadata": {
+            "name": service.name, "namespace": service.namespace, "labels": labels, "annotations": properties.annotations,
+        },
         "spec": {
             "type": if service.headless { "Headless" } else { "ClusterSetIP" },
             "ips": service.addresses,
+            "ipFamilies": families(service),
             "ports": ports.collect::<Vec<_>>(),
+            "sessionAffinity": if properties.affinity_s.is_some() { "ClientIP" } else { "None" },
+            "internalTrafficPolicy": if properties.is_node_local { "Local" } else { "Cluster" },
         },
-    })
+    });
+    if let Some(seconds) = properties.affinity_s {
+        import["spec"]["sessionAffinityConfig"] = json!({ "clientIP": { "timeoutSeconds": seconds } });
+    }
+    if let Some(distribution) = &properties.traffic_distribution {
+        import["spec"]["trafficDistribution"] = json!(distribution);
+    }
+    import
+}
+
+/// The families in which the name resolves, in the order of the virtual IPs.
+fn families(service: &SharedService) -> Vec<&'static str> {
+    let addresses = || service.addresses.iter().chain(service.endpoints.iter().flat_map(|it| &it.addresses));
+    let families = [("IPv4", addresses().any(IpAddr::is_ipv4)), ("IPv6", addresses().any(IpAddr::is_ipv6))];
+    families.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+}
+
+/// The object without the fields that the CRDs of earlier releases of the API lack, for which they refuse all of it.
+pub(super) fn without_recent_fields(object: &Value) -> Value {
+    let mut object = object.clone();
+    let recent = ["ipFamilies", "internalTrafficPolicy", "trafficDistribution", "endpointSliceObjects"];
+    for part in ["spec", "status"] {
+        if let Some(Value::Object(fields)) = object.get_mut(part) {
+            fields.retain(|name, _| !recent.contains(&name.as_str()));
+        }
+    }
+    object
 }
 
 /// Endpoints are grouped into slices by cluster, address family and target ports.
@@ -147,7 +202,8 @@ mod tests {
             "ports": ports, "endpoints": endpoints,
         }))
         .unwrap();
-        let objects = of(&service, "multicluster.x-k8s.io/v1beta1");
+        let objects =
+            of(&Imported { service, properties: ServiceProperties::default() }, "multicluster.x-k8s.io/v1beta1");
         let names: Vec<_> = objects.iter().map(|(name, _)| (name.kind, name.name.as_str())).collect();
         assert_eq!(names, [(IMPORT, "web"), (SLICE, "web-east-1-0"), (SLICE, "web-east-1-1"), (SLICE, "web-west-2")]);
         let [import, first, ..] = &objects[..] else { panic!("{objects:?}") };

@@ -9,13 +9,14 @@ use kube::{Api, Client};
 use meshwork_api::client::Client as Daemon;
 use meshwork_api::connectivity::TEST_NAMESPACE;
 use meshwork_api::model::Status;
-use meshwork_api::service::{Services, SharedService};
+use meshwork_api::service_proxy::ServicesReport;
 use meshwork_wire::service::ServiceKey;
 use serde_json::{Value, json};
 
 use super::daemon_client::DaemonClient;
 use super::exports::{Export, ServiceInfo};
 use super::importer::Importer;
+use super::imports::{self, Imports};
 use super::{WatchCache, conditions, kind};
 
 /// Interval between passes.
@@ -54,10 +55,12 @@ async fn poll(
         drop(importer.and_then(Option::take));
         return Ok(());
     }
-    let asked = meshd.call(|daemon| Ok((daemon.get::<Services>("/v1/services")?, daemon.get::<Status>("/v1/status")?)));
-    let (mut shared, status) = asked.await.map_err(|error| error.to_string())?;
+    let asked =
+        meshd.call(|daemon| Ok((daemon.get::<ServicesReport>("/v1/services")?, daemon.get::<Status>("/v1/status")?)));
+    let (report, status) = asked.await.map_err(|error| error.to_string())?;
+    let mut shared = imports::read(report);
     // Not a valid namespace in Kubernetes.
-    shared.services.retain(|service| service.namespace != TEST_NAMESPACE);
+    shared.retain(|key, _| key.namespace != TEST_NAMESPACE);
     update_conditions(client, cache, &shared).await.map_err(|error| error.to_string())?;
     match importer.map(|running| running.get_or_insert_with(|| Importer::start(client, cache))) {
         Some(importer) => importer.reconcile(&shared, status.uptime_s).await.map_err(|error| error.to_string()),
@@ -66,11 +69,10 @@ async fn poll(
 }
 
 /// Updates the ServiceExport conditions that changed.
-async fn update_conditions(client: &Client, cache: &WatchCache, shared: &Services) -> kube::Result<()> {
+async fn update_conditions(client: &Client, cache: &WatchCache, shared: &Imports) -> kube::Result<()> {
     let now = Timestamp::now().to_string();
     let change = |(key, export, service): (&ServiceKey, &Export, Option<&ServiceInfo>)| {
-        let is_it = |shared: &&SharedService| (&shared.namespace, &shared.name) == (&key.namespace, &key.name);
-        let wanted = conditions::of(service, shared.services.iter().find(is_it));
+        let wanted = conditions::of(export, service, shared.get(key));
         Some((key.clone(), conditions::change(&export.conditions, wanted, &now)?))
     };
     let changes: Vec<(ServiceKey, Value)> = cache.facts().exports.all().filter_map(change).collect();

@@ -57,11 +57,22 @@ const MAX_SELECTOR_BYTES: usize = 4096;
 const SERVICE_FIELDS: &[&str] = &[
     "metadata.creationTimestamp",
     "metadata.annotations.meshwork/export",
+    "metadata.annotations.meshwork/spread",
     "spec.type",
     "spec.clusterIP",
     "spec.ports",
+    "spec.sessionAffinity",
+    "spec.sessionAffinityConfig",
+    "spec.internalTrafficPolicy",
+    "spec.trafficDistribution",
 ];
-const EXPORT_FIELDS: &[&str] = &["metadata.creationTimestamp", "status.conditions"];
+const EXPORT_FIELDS: &[&str] = &[
+    "metadata.creationTimestamp",
+    "metadata.annotations.meshwork/spread",
+    "spec.exportedLabels",
+    "spec.exportedAnnotations",
+    "status.conditions",
+];
 
 /// The state shared by the watches.
 struct WatchCache {

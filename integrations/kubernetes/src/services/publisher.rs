@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use meshwork_api::client::{Client as Daemon, ClientError};
 use meshwork_api::quota::{Overflow, divide};
-use meshwork_api::service::ServiceExports;
+use meshwork_api::service::{ExportsRequest, ServiceExports};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
+use meshwork_wire::service_properties::ServiceProperties;
 use serde_json::Value;
 
 use super::WatchCache;
@@ -22,13 +23,13 @@ const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 /// can publish.
 const MAX_REQUEST_BYTES: usize = 960 << 10;
 
-type Exported = (ServiceKey, ServiceRecord);
+type Exported = (ServiceKey, ServiceRecord, Option<ServiceProperties>);
 
 pub(super) struct ExportPublisher {
     overflows: Overflows,
     meshd: DaemonClient,
     /// The last published exports, with their time.
-    published: Option<(ServiceExports, Instant)>,
+    published: Option<(ExportsRequest, Instant)>,
     last_error: String,
 }
 
@@ -49,9 +50,15 @@ impl ExportPublisher {
     async fn offer(&mut self, cache: &WatchCache) -> Result<(), ClientError> {
         let Some(is_used) = cache.facts().is_used() else { return Ok(()) };
         let is_leader = is_used && self.meshd.is_leader().await?;
-        let (services, overflows) = within_request(cache.facts().exports.offer(is_leader));
+        let (services, overflows) = {
+            let exports = &cache.facts().exports;
+            let records = exports.offer(is_leader).into_iter();
+            within_request(records.map(|(key, record)| (key.clone(), record, exports.properties(&key))).collect())
+        };
         self.overflows.set(Source::Exports, overflows);
-        let offer = ServiceExports { source: SOURCE.to_owned(), services };
+        let properties = services.iter().filter_map(|(key, _, it)| Some((key.clone(), it.clone()?))).collect();
+        let services = services.into_iter().map(|(key, record, _)| (key, record)).collect();
+        let offer = ExportsRequest::new(ServiceExports { source: SOURCE.to_owned(), services }, properties);
         let is_current = self
             .published
             .as_ref()
@@ -67,12 +74,15 @@ impl ExportPublisher {
 
 /// Divides one request among the namespaces, in the order in which the daemon publishes.
 fn within_request(mut services: Vec<Exported>) -> (Vec<Exported>, Vec<Overflow>) {
-    services.sort_by_key(|(_, record)| (record.endpoints.is_empty(), record.since_s));
-    let size = |it: &Exported| meshwork_wire::frame::length(it).max(serde_json::json!(it).to_string().len() / 4 + 1);
+    services.sort_by_key(|(_, record, _)| (record.endpoints.is_empty(), record.since_s));
+    let size = |(key, record, properties): &Exported| {
+        let sent = ((key, record), properties.as_ref().map(|properties| (key, properties)));
+        meshwork_wire::frame::length(&sent).max(serde_json::json!(sent).to_string().len() / 4 + 1)
+    };
     let sized = services.into_iter().map(|service| (size(&service), service));
     let (granted, refused) =
-        divide(&mut { MAX_REQUEST_BYTES }, sized, |(size, (key, _))| (key.namespace.as_str(), *size));
-    let refused = refused.iter().map(|(_, (key, _))| (key.namespace.as_str(), key.name.as_str()));
+        divide(&mut { MAX_REQUEST_BYTES }, sized, |(size, (key, ..))| (key.namespace.as_str(), *size));
+    let refused = refused.iter().map(|(_, (key, ..))| (key.namespace.as_str(), key.name.as_str()));
     let message = "not exported from a node, because its namespace's exports are far larger than the node can \
                    publish; export fewer Services, ports or endpoints";
     (granted.into_iter().map(|(_, service)| service).collect(), Overflow::of_node("Service", refused, message))
@@ -90,7 +100,7 @@ mod tests {
             let service = |namespace: &str, number: usize| {
                 let ports = vec![ServicePort { name: port_name.to_owned(), protocol: 6, port: 1 }; 64];
                 let key = ServiceKey { namespace: namespace.to_owned(), name: number.to_string() };
-                (key, ServiceRecord { since_s: 1, is_headless: false, ports, endpoints: Vec::new() })
+                (key, ServiceRecord { since_s: 1, is_headless: false, ports, endpoints: Vec::new() }, None)
             };
             let (sent, overflows) =
                 within_request((0..2000).map(|it| service("greedy", it)).chain([service("shop", 0)]).collect());

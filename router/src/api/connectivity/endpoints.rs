@@ -63,7 +63,7 @@ impl Endpoints {
             }],
         };
         let key = ServiceKey { namespace: TEST_NAMESPACE.to_owned(), name: participant.server() };
-        let exported = services.node.set_host_export(key, Some(record)).await?;
+        let exported = services.node.set_host_export(key, Some(record), None).await?;
         exported.map_err(|error| StepError::Attach(error.to_string()))?;
         Ok(Self {
             client: Arc::new(Mutex::new(Client::new(client_link, participant, own, client.resolver))),

@@ -28,6 +28,7 @@ use super::vxlan::{VxlanConfig, VxlanDevices, VxlanPeer};
 use super::{ROUTE_PROTOCOL, host_prefix};
 use crate::services::Frontends;
 use crate::services::addresses::{RANGE4, RANGE6};
+use crate::services::properties::Affinities;
 
 /// Any other route to the same prefix takes precedence.
 const WORST_METRIC: u32 = u32::MAX;
@@ -47,6 +48,8 @@ pub(crate) struct Features {
     pub(crate) native: Option<Arc<NativeTraffic>>,
     pub(crate) add_on: Option<Arc<AddOnTraffic>>,
     pub(crate) isolation: Arc<Isolation>,
+    /// The session affinity of [`Overlay::services`].
+    pub(crate) service_affinities: Arc<Affinities>,
     /// The bound TCP listener, which the host firewall must admit.
     pub(crate) tcp_listener: Option<SocketAddr>,
     /// The peers whose traffic is counted because gossip cannot reach them.

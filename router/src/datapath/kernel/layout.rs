@@ -75,10 +75,12 @@ pub(super) const NATIVE_PROBES: Chain<'_> = Chain::regular("native_probes");
 /// Runs after DNAT.
 pub(super) const NATIVE_MARKING: Chain<'_> = Chain::filter("native_marking", Prerouting, -90);
 
-/// The base chains of `inet meshwork-services`.
-pub(super) const SERVICE_CHAINS: [Chain<'_>; 5] = [
+/// The base chains of `inet meshwork-services`. `delivered` and `translated` record session affinity before any source NAT.
+pub(super) const SERVICE_CHAINS: [Chain<'_>; 7] = [
     Chain::nat("pods", Prerouting, -105),
     Chain::nat("host", Output, -105),
+    Chain::nat("delivered", Input, 80),
+    Chain::nat("translated", Postrouting, 80),
     Chain::nat(HAIRPIN, Postrouting, 90),
     Chain::filter("forwarded", Forward, -10),
     Chain::filter("sent", Output, 0),

@@ -24,6 +24,7 @@ use super::reconcile::{Reconciled, RejectedRoute};
 use super::services::{self, NatTable};
 use super::{guard, host_prefix, reconcile, service_flows, unreachable};
 use crate::services::addresses::RANGE4;
+use crate::services::properties::Affinities;
 use crate::support::throttle::Throttle;
 
 /// Minimum interval between periodic resyncs, whose three dumps usually take under a millisecond.
@@ -273,7 +274,7 @@ impl Worker {
             changed.note("table", format_args!("inet {}", guard::TABLE_NAME));
         }
         let for_add_on = features.add_on.as_ref().map(|add_on| add_on.for_services(&overlay));
-        match self.reconcile_services(for_add_on.as_ref().unwrap_or(&overlay)) {
+        match self.reconcile_services(for_add_on.as_ref().unwrap_or(&overlay), &features.service_affinities) {
             Ok(false) => {}
             Ok(true) => changed.note("table", format_args!("inet {}", services::TABLE_NAME)),
             // Pod-to-pod traffic does not depend on this table.
@@ -294,15 +295,18 @@ impl Worker {
     }
 
     /// Updates the NAT rules of Services. Returns whether they changed.
-    fn reconcile_services(&mut self, overlay: &Overlay) -> meshwork_sys::Result<bool> {
+    fn reconcile_services(&mut self, overlay: &Overlay, affinities: &Arc<Affinities>) -> meshwork_sys::Result<bool> {
         let Some(frontends) = &overlay.services else { return Ok(false) };
-        if self.nat_table.as_ref().is_some_and(|installed| installed.is_built_from(overlay, frontends)) {
+        if self.nat_table.as_ref().is_some_and(|installed| installed.is_built_from(overlay, frontends, affinities)) {
             return Ok(false);
         }
-        let wanted = NatTable::new(overlay, frontends);
+        let wanted = NatTable::new(overlay, frontends, affinities);
         // After a failure the kernel's state is unknown, so the next attempt repeats all steps in full.
         let installed = self.nat_table.take();
         let has_changed = wanted.install(installed.as_ref(), &mut self.filters.table)?;
+        let has_released = wanted.release_clients(installed.as_ref(), &mut self.filters.table)?;
+        // Affinity may have led UDP flows back to a backend that had already been removed.
+        let installed = installed.filter(|_| !has_released);
         // Also with unchanged rules: a backend that is no longer preferred can fail while it still has clients.
         service_flows::remove_stale(installed.as_ref().map(NatTable::frontends), frontends)?;
         self.nat_table = Some(wanted);

@@ -5,9 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use meshwork_api::model::Done;
-use meshwork_api::service::{ServiceExports, Services};
+use meshwork_api::service::{HostExported, ServiceExports, Services};
 use meshwork_lab::{Host, Lab, Namespace, Pod, Progress, Running, eventually, took_within};
 use meshwork_wire::service::{ServiceEndpoint, ServiceKey, ServicePort, ServiceRecord};
+use serde_json::json;
 
 use crate::support::wait_until;
 
@@ -248,6 +249,93 @@ fn plain_hosts_export_services_and_a_dead_hosts_endpoints_are_not_used() {
         Duration::from_secs(5),
     );
     wait_for_backends(client.namespace(), v4, &[other]);
+}
+
+/// The servers that answer 30 requests. Of two with equal shares, one is missed once in 500 million series.
+fn answering(place: &Namespace, to: IpAddr) -> Vec<String> {
+    Vec::from_iter(BTreeSet::from_iter((0..30).map(|_| request(place, to, 80).unwrap().0)))
+}
+
+#[test]
+fn a_spread_service_uses_all_clusters_that_answer() {
+    let lab = clusters("servicesspread", &["a", "b"]);
+    let [one, two] = [1, 2].map(|number| lab.host(number));
+    let (client, here, there) = (one.pod("client").unwrap(), one.pod("here").unwrap(), two.pod("there").unwrap());
+    let _servers = [serve(one, here.namespace(), "here", "8080"), serve(two, there.namespace(), "there", "8080")];
+    let spread = |host: &Host, pod: &Pod| {
+        let addresses = format!("--address={},{}", pod.ipv4().unwrap(), pod.ipv6().unwrap());
+        host.meshctl(&["service", "export", "web", "80:8080", &addresses, "--spread"]).unwrap();
+    };
+    spread(one, &here);
+    spread(two, &there);
+    let pod = client.namespace();
+    let [v4, v6] = ["a", "aaaa"].map(|kind| address(pod, "web.default.svc.clusterset.local", kind));
+    for (place, to) in [(pod, v4), (pod, v6), (two.namespace(), v4)] {
+        wait_for_backends(place, to, &["here", "there"]);
+    }
+    assert_eq!(answering(pod, address(pod, "web.default.svc.b.mesh.local", "a")), ["there"]);
+
+    // The other cluster's choice does not override this one's.
+    export(one, "web", "80:8080", &here);
+    wait_until("local-first balancing", || answering(pod, v4) == ["here"]);
+    let listed = one.meshctl(&["service", "list"]).unwrap();
+    assert!(listed.contains("cluster b: differs from cluster a in Spread"), "{listed}");
+
+    spread(one, &here);
+    one.kill().unwrap();
+    one.exec(["nft", "delete table inet meshwork-services"]).unwrap();
+    one.start().unwrap();
+    wait_for_backends(pod, v4, &["here", "there"]);
+    two.kill().unwrap();
+    wait_until("only the live endpoint to be used", || (0..30).all(|_| fetch(pod, v4, 80, "0.5").1.is_some()));
+}
+
+#[test]
+fn a_client_keeps_its_endpoint_until_that_goes_or_the_affinity_expires() {
+    let lab = clusters("servicessticky", &["a", "b"]);
+    let [one, two] = [1, 2].map(|number| lab.host(number));
+    let (client, here, there) = (one.pod("client").unwrap(), one.pod("here").unwrap(), two.pod("there").unwrap());
+    let _servers = [serve(one, here.namespace(), "here", "8080"), serve(two, there.namespace(), "there", "8080")];
+    let offer = |host: &Host, name: &str, pod: &Pod, affinity_s: u32| {
+        let addresses = [pod.ipv4().unwrap(), pod.ipv6().unwrap()];
+        let request = json!({
+            "service": { "namespace": "default", "name": name },
+            "record": {
+                "since_s": 1, "is_headless": false, "ports": [{ "name": "", "protocol": 6, "port": 80 }],
+                "endpoints": [{ "addresses": addresses, "hostname": "", "ports": [8080] }],
+            },
+            "properties": { "spread": true, "affinity_s": affinity_s },
+        });
+        host.api().post::<_, HostExported>("/v1/services/host", &request)
+    };
+    assert!(offer(two, "web", &there, 0).unwrap_err().to_string().contains("from 1 to 86400"));
+    offer(two, "web", &there, 600).unwrap();
+    let pod = client.namespace();
+    let [v4, v6] = ["a", "aaaa"].map(|kind| address(pod, "web.default.svc.clusterset.local", kind));
+    let clients = [(pod, v4), (pod, v6), (one.namespace(), v4)];
+    clients.iter().for_each(|(place, to)| _ = wait_for_backends(place, *to, &["there"]));
+    offer(one, "web", &here, 600).unwrap();
+    one.kill().unwrap();
+    one.start().unwrap();
+    lab.wait_until_ready(DEADLINE).unwrap();
+
+    // This also shows that the new process has written its rules.
+    offer(one, "brief", &here, 1).unwrap();
+    offer(two, "brief", &there, 1).unwrap();
+    let (brief, mut seen) = (address(pod, "brief.default.svc.clusterset.local", "a"), BTreeSet::new());
+    let has_moved = (0..30).any(|_| {
+        std::thread::sleep(Duration::from_millis(1200));
+        seen.extend(request(pod, brief, 80));
+        seen.len() == 2
+    });
+    assert!(has_moved, "an idle client is balanced again: {seen:?}");
+
+    let uptime_s = || one.get::<meshwork_api::model::Status>("/v1/status").unwrap().uptime_s;
+    wait_until("the new process to have judged the entries that it inherited", || uptime_s() > 6.0);
+    clients.iter().for_each(|(place, to)| assert_eq!(answering(place, *to), ["there"], "{} to {to}", place.name()));
+    two.meshctl(&["service", "unexport", "web"]).unwrap();
+    clients.iter().for_each(|(place, to)| _ = wait_for_backends(place, *to, &["here"]));
+    assert!(one.exec(["nft", "list table inet meshwork-services"]).unwrap().contains("expires"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use meshwork_api::service::{Services, SharedService};
+use meshwork_api::service_proxy::ServicesReport;
 use meshwork_lab::{Binaries, Host, Lab, Progress, Running, eventually, took_within};
 use serde_json::{Value, json};
 
@@ -38,6 +39,7 @@ fn each_node_publishes_its_endpoints_and_the_leader_writes_status() {
 
     exports_get_conditions(&api, one);
     imports_follow(&api, one, &c);
+    an_annotation_spreads_the_service(&api, other);
 
     let flags = flags(one, &api);
     api.stop();
@@ -81,8 +83,9 @@ fn imports_follow(api: &ApiServer, host: &Host, address: &str) {
         let of_web = |slice: &&Value| slice["metadata"]["labels"]["multicluster.kubernetes.io/service-name"] == "web";
         let addresses: Vec<_> =
             slices.iter().filter(of_web).map(|slice| slice["endpoints"][0]["addresses"][0].clone()).collect();
-        let is_there =
-            matches!(&imports[..], [import] if import["metadata"]["name"] == "web") && addresses == [address];
+        let is_there = matches!(&imports[..], [import] if import["metadata"]["name"] == "web")
+            && imports[0]["status"]["clusters"][0]["cluster"] == "east"
+            && addresses == [address];
         Ok(if is_there {
             Progress::Done(())
         } else {
@@ -90,6 +93,19 @@ fn imports_follow(api: &ApiServer, host: &Host, address: &str) {
         })
     })
     .unwrap();
+}
+
+fn an_annotation_spreads_the_service(api: &ApiServer, host: &Host) {
+    let metadata = json!({ "name": "web", "namespace": "default", "annotations": { "meshwork/spread": "true" } });
+    let export = json!({ "apiVersion": VERSION, "kind": "ServiceExport", "metadata": metadata });
+    api.apply(&export).unwrap();
+    eventually(TIMEOUT, "a spread service", || {
+        let properties = host.get::<ServicesReport>("/v1/services")?.properties;
+        let is_spread = properties.iter().any(|(key, properties)| key.name == "web" && properties.spread);
+        Ok(if is_spread { Progress::Done(()) } else { Progress::Missing(format!("{properties:?}")) })
+    })
+    .unwrap();
+    api.delete(&export);
 }
 
 /// Starts an API server with a Node for each host.
@@ -149,12 +165,13 @@ fn slice(endpoints: &[(&str, &str)]) -> Value {
     })
 }
 
-/// Installs the upstream CRDs.
+/// Installs the upstream CRDs without two fields that their earlier releases lack. `make conformance` uses them unchanged.
 fn define(api: &ApiServer) {
     let definitions = tools::share("kubernetes", "mcs-api");
     for plural in ["serviceexports", "serviceimports"] {
         let file = format!("multicluster.x-k8s.io_{plural}.yaml");
         let text = fs::read_to_string(definitions.join(file)).unwrap();
+        let text = text.replace(" ipFamilies:", " unusedList:").replace(" endpointSliceObjects:", " unusedText:");
         api.apply_definition(&format!("{plural}.multicluster.x-k8s.io"), &text).unwrap();
     }
 }

@@ -194,7 +194,9 @@ fn a_flannel_cluster_keeps_its_cni_through_a_partition_a_reboot_and_an_uninstall
         .shell(&[&["helm uninstall meshwork --namespace kube-system --wait".to_owned()], &uninstall[2..]].concat());
     let left = pair.west.left();
     assert!(
-        left.iter().all(|left| !left.contains("mesh") && !left.contains("unreachable") && left.contains("portmap")),
+        left.iter().all(|left| !left.replace("meshlab", "").contains("mesh")
+            && !left.contains("unreachable")
+            && left.contains("portmap")),
         "{left:?}"
     );
     assert_eq!(conditions(&pair.west), before);
@@ -206,7 +208,7 @@ fn install_ptp(lab: &Lab, host: &Host) {
     const SUBNET: &str = "198.19.200.0/24";
     let root = host.directory().join("root");
     node::install_standard_plugins(host);
-    for (tool, plugin) in [("containerd", "ptp"), ("flannel", "host-local")] {
+    for (tool, plugin) in [("cnitool", "ptp"), ("flannel", "host-local")] {
         fs::copy(crate::tools::bin(tool).join(plugin), root.join("opt/cni/bin").join(plugin)).unwrap();
     }
     let ipam = json!({ "type": "host-local", "subnet": SUBNET, "routes": [{ "dst": "0.0.0.0/0" }] });
