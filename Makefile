@@ -118,9 +118,8 @@ conformance: export MESHWORK_CONFORMANCE = $(CONFORMANCE)
 # PROXY=meshwork removes kube-proxy and enables the service proxy.
 conformance: export MESHWORK_CONFORMANCE_PROXY = $(PROXY)
 conformance: test-build
-	@scripts/setup conformance
-	mkdir -p .cache/conformance
-	$(NEXTEST) --profile conformance --run-ignored only --no-capture
+	labs=$$(scripts/conformance --prepare $(CONFORMANCE)) && \
+		$(NEXTEST) --profile conformance --run-ignored only --no-capture --no-fail-fast $$labs
 
 # Adds the long scenarios, and runs randomised tests with all their schedules.
 test-long: test-build

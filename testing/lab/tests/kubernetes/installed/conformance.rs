@@ -1,15 +1,18 @@
-//! Provides `scripts/conformance` with the default cluster, and with local builds of the images that upstream's tests use.
+//! Provides `scripts/conformance` with clusters, and with local builds of the images that upstream's tests use.
 
 use std::path::Path;
-use std::{env, fs};
+use std::time::Duration;
+use std::{env, fs, thread};
 
-use meshwork_api::model::StatusReport;
+use meshwork_api::model::{Status, StatusReport};
 use meshwork_image::Layer;
 use meshwork_lab::{Host, Lab};
 
 use super::cluster::Cluster;
 use super::kubeadm::Networks;
 use super::node::ctr;
+use super::tutorial::kubeconfigs;
+use super::two_clusters::WEST_NETWORKS;
 use super::{images, kubeadm, readme};
 use crate::tools;
 
@@ -25,9 +28,13 @@ const AGNHOST_ALIASES: [&str; 5] = [
     "registry.k8s.io/build-image/distroless-iptables:v0.7.13",
 ];
 
+/// The server and the client of the Multi-Cluster Services suite.
+const SOCAT: &str = "docker.io/alpine/socat:1.7.4.4";
+const NETSHOOT: &str = "docker.io/nicolaka/netshoot:v0.15";
+
 /// These replace BusyBox's applets.
-const PROGRAMS: [&str; 11] =
-    ["bash", "busybox", "conntrack", "curl", "dig", "getent", "ip", "nc.openbsd", "nslookup", "ss", "wget"];
+const PROGRAMS: [&str; 12] =
+    ["bash", "busybox", "conntrack", "curl", "dig", "getent", "ip", "nc.openbsd", "nslookup", "socat", "ss", "wget"];
 
 #[test]
 #[ignore = "takes an hour: make conformance"]
@@ -53,13 +60,47 @@ fn upstream_suites_pass() {
     let cache = lab.host(1).get::<StatusReport>("/v1/status").unwrap().flow_cache.unwrap();
     assert!(cache.enabled, "the DaemonSet runs without the flow cache: {cache:?}");
 
-    // The fourth host is outside the cluster. Like the others, it has no route out of the lab.
-    let mut runner = lab.host(4).namespace().command("sh").unwrap();
-    runner.args(["-c", &format!("scripts/conformance {}", env::var("MESHWORK_CONFORMANCE").unwrap_or_default())]);
-    runner.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).env("KUBECONFIG", cluster.api.kubeconfig());
-    assert!(runner.status().unwrap().success(), "scripts/conformance failed; see its output above");
+    run_suites(lab.host(4), "upstream_suites_pass", cluster.api.kubeconfig().to_str().unwrap());
     // The suites leave every node healthy. With the service proxy, that includes the absence of kube-proxy's rules.
     cluster.shell(&install[2..]);
+}
+
+#[test]
+#[ignore = "takes minutes: make conformance"]
+fn multi_cluster_services() {
+    let lab = Lab::build("mcs").unwrap().hosts(3).without_daemons().unwrap();
+    let (east, west) = thread::scope(|scope| {
+        let west = scope.spawn(|| Cluster::start_on(&lab, 2..=2, WEST_NETWORKS));
+        (Cluster::start(&lab, 1), west.join().unwrap())
+    });
+    let archive = images::archive("mcs.tar");
+    images::write(SOCAT, shell_layer(lab.host(1)), &["/bin/env"], &archive);
+    for (cluster, node) in [&east, &west].into_iter().zip(lab.hosts()) {
+        ctr(node, "images", &["import", archive.to_str().unwrap()]);
+        ctr(node, "images", &["tag", SOCAT, NETSHOOT]);
+        cluster.kubectl(&["apply", "-f", tools::share("kubernetes", "mcs-api").to_str().unwrap()]);
+        kubeadm::forward_clusterset_zone(cluster);
+    }
+    let chart = "helm template meshwork deploy/chart -n kube-system --kube-version 1.34 --set imports=true";
+    east.shell(&[format!("{chart} | kubectl apply -f -")]);
+    east.wait_for_nodes();
+    let token = east.shell(&["kubectl meshwork token create --uses 1 --cluster west".to_owned()]);
+    west.shell(&[format!("echo '{}' | {chart} --set-file join=/dev/stdin | kubectl apply -f -", token.trim())]);
+    west.wait_for_nodes();
+    [&east, &west].into_iter().for_each(kubeadm::wait_for_coredns);
+    // A new daemon's importer deletes nothing for 30 s, which is longer than the suite waits.
+    let uptime_s = lab.host(2).get::<Status>("/v1/status").unwrap().uptime_s;
+    thread::sleep(Duration::from_secs_f64((30.0 - uptime_s).max(0.0)));
+    run_suites(lab.host(3), "multi_cluster_services", &kubeconfigs(&lab, &east, &west).join(":"));
+}
+
+/// Runs the parts that belong to `test`. The host is outside the clusters. Like the others, it has no route out of the lab.
+fn run_suites(host: &Host, test: &str, kubeconfig: &str) {
+    let mut runner = host.namespace().command("sh").unwrap();
+    let selection = env::var("MESHWORK_CONFORMANCE").unwrap_or_default();
+    runner.args(["-c", &format!("scripts/conformance --lab {test} {selection}")]);
+    runner.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).env("KUBECONFIG", kubeconfig);
+    assert!(runner.status().unwrap().success(), "scripts/conformance failed; see its output above");
 }
 
 fn import_images(nodes: &[Host]) {
@@ -75,8 +116,8 @@ fn import_images(nodes: &[Host]) {
     }
 }
 
-fn agnhost_layer(host: &Host) -> Layer {
-    let mut layer = with_tool(with_tool(Layer::default(), "e2e", "agnhost"), "coredns", "coredns");
+fn shell_layer(host: &Host) -> Layer {
+    let mut layer = Layer::default();
     for applet in host.exec(["busybox", "--list"]).unwrap().lines() {
         layer = layer.with_link(format!("/bin/{applet}"), "busybox");
     }
@@ -87,6 +128,11 @@ fn agnhost_layer(host: &Host) -> Layer {
     // Debian's BusyBox shell prefers its applets to the programs on the path.
     let links = [("/bin/sh", "bash"), ("/bin/nc", "nc.openbsd"), ("/usr/bin", "/bin")];
     layer = links.into_iter().fold(layer, |layer, (path, target)| layer.with_link(path, target));
+    layer.with("/etc/nsswitch.conf", "hosts: files dns\n", 0o644).with_folder("/tmp")
+}
+
+fn agnhost_layer(host: &Host) -> Layer {
+    let mut layer = with_tool(with_tool(shell_layer(host), "e2e", "agnhost"), "coredns", "coredns");
     // `agnhost porter` serves TLS with these files.
     let request = "openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=localhost -keyout - -out -";
     let key_and_certificate = host.exec(request.split(' ')).unwrap();
@@ -94,8 +140,7 @@ fn agnhost_layer(host: &Host) -> Layer {
         layer = layer.with(path, key_and_certificate.clone(), 0o644);
     }
     // The tests expect one attempt, as with BusyBox. Debian's build of that applet crashes on `-T`.
-    layer = layer.with("/etc/wgetrc", "tries = 1\n", 0o644);
-    layer.with("/etc/nsswitch.conf", "hosts: files dns\n", 0o644).with_folder("/tmp")
+    layer.with("/etc/wgetrc", "tries = 1\n", 0o644)
 }
 
 fn with_tool(layer: Layer, set: &str, name: &str) -> Layer {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::annotations::{address_of, pod, wait_for};
 use super::cluster::Cluster;
 use super::kubeadm::{self, Networks};
-use super::tutorial::contexts;
+use super::tutorial::kubeconfigs;
 use super::{flannel, multus, node, readme, shell_blocks};
 
 const GUIDE: &str = "docs/guides/connect-clusters.md";
@@ -41,7 +41,7 @@ impl<'a> Pair<'a> {
             (east, west.join().unwrap())
         });
         [&east, &west].into_iter().for_each(kubeadm::wait_for_coredns);
-        Self { contexts: contexts(lab, &east, &west), east, west }
+        Self { contexts: format!("export KUBECONFIG={}", kubeconfigs(lab, &east, &west).join(":")), east, west }
     }
 
     fn follow(&self, section: &str) {

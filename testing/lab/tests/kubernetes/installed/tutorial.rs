@@ -9,6 +9,19 @@ use super::cluster::Cluster;
 use super::two_clusters::WEST_NETWORKS;
 use super::{deployed, images};
 
+/// Writes kubeconfig files with the contexts `east` and `west`, and returns their paths.
+pub(super) fn kubeconfigs(lab: &Lab, east: &Cluster<'_>, west: &Cluster<'_>) -> [String; 2] {
+    [("east", east), ("west", west)].map(|(name, cluster)| {
+        let mut config: Value = serde_json::from_slice(&fs::read(cluster.api.kubeconfig()).unwrap()).unwrap();
+        ["clusters", "users", "contexts"].into_iter().for_each(|list| config[list][0]["name"] = name.into());
+        config["contexts"][0]["context"] = json!({ "cluster": name, "user": name });
+        config["current-context"] = "".into();
+        let path = lab.host(1).directory().join(name);
+        fs::write(&path, config.to_string()).unwrap();
+        path.display().to_string()
+    })
+}
+
 #[test]
 #[ignore = "takes minutes: make test-long"]
 fn the_tutorial_for_two_clusters_prints_what_it_shows() {
@@ -17,7 +30,7 @@ fn the_tutorial_for_two_clusters_prints_what_it_shows() {
         let west = scope.spawn(|| Cluster::start_on(&lab, 2..=2, WEST_NETWORKS));
         (Cluster::start(&lab, 1), west.join().unwrap())
     });
-    let config = contexts(&lab, &east, &west);
+    let paths = kubeconfigs(&lab, &east, &west);
 
     let text = fs::read_to_string(deployed("../docs/tutorials/two-clusters.md")).unwrap();
     let (mut printed, mut compared) = (String::new(), 0);
@@ -27,22 +40,8 @@ fn the_tutorial_for_two_clusters_prints_what_it_shows() {
             compared += 1;
         } else {
             let commands = block.strip_prefix("sh\n").unwrap().replace("alpine/socat", images::TOOLS);
-            printed = east.shell(&[format!("{config}\n{commands}")]);
+            printed = east.shell(&[format!("KUBECONFIG={}\n{commands}", paths.join(":"))]);
         }
     }
     assert_eq!(compared, 1);
-}
-
-/// Returns a shell assignment that gives kubectl the contexts `east` and `west`.
-pub(super) fn contexts(lab: &Lab, east: &Cluster<'_>, west: &Cluster<'_>) -> String {
-    let paths = [("east", east), ("west", west)].map(|(name, cluster)| {
-        let mut config: Value = serde_json::from_slice(&fs::read(cluster.api.kubeconfig()).unwrap()).unwrap();
-        ["clusters", "users", "contexts"].into_iter().for_each(|list| config[list][0]["name"] = name.into());
-        config["contexts"][0]["context"] = json!({ "cluster": name, "user": name });
-        config["current-context"] = "".into();
-        let path = lab.host(1).directory().join(name);
-        fs::write(&path, config.to_string()).unwrap();
-        path.display().to_string()
-    });
-    format!("KUBECONFIG={}", paths.join(":"))
 }
