@@ -18,6 +18,10 @@ fn pods_join_the_mesh(name: &str, remote_range: &str, is_translated: bool) {
         [("web", 2), ("other", 3)].map(|(name, index)| east.external_pod(name, index).unwrap()),
         west.pod("far").unwrap(),
     );
+    // Cloud CNIs route by source, through the interface that has the pod's address.
+    let by_source = "ip route add default dev eth0 table 2; ip rule add from 10.200.0.0/16 lookup 2 priority 1536
+        ip rule add to 10.200.0.0/16 lookup main priority 512";
+    east.exec(["sh", "-ec", by_source]).unwrap();
     east.report_external([&web]).unwrap();
     west.connect_mesh(east).unwrap();
     reach_each_other(&web, &far);
