@@ -123,6 +123,10 @@ impl PodEnd<'_> {
             let behind = Route { gateway: Some(gateway), metric, ..route(*destination) };
             self.netlink.replace_route(&behind).context("add the pod's route to the mesh")?;
         }
+        if destinations.iter().any(|destination| destination.prefix_len() > 0) {
+            // The mesh link works without these rules, so a kernel without policy routing must not fail the attachment.
+            let _ = source_routing::keep_foreign_replies(self.netlink, self.link.index, destinations);
+        }
         Ok(())
     }
 

@@ -19,6 +19,9 @@ const PRIORITY: u32 = 32_700;
 /// A link's table is this plus its index.
 const FIRST_TABLE: u32 = 67_830_000;
 
+/// The table of [`keep_foreign_replies`] is this plus the mesh link's index.
+const FIRST_FOREIGN_TABLE: u32 = 678_300_000;
+
 /// The indices of the pod's links that have Meshwork's routes in the main table.
 pub(crate) fn routed_links(pod: &mut Netlink) -> Result<Vec<u32>, AttachError> {
     let routes = pod.routes(RouteFilter { protocol: Some(PROTOCOL) }).context("list the pod's routes")?;
@@ -52,7 +55,29 @@ pub(crate) fn add_address(pod: &mut Netlink, lease: &Lease, link: u32, address: 
     pod.add_flow_rule(&rule).context("add a source routing rule to the pod")
 }
 
-/// Removes the rules of deleted links. Their tables went with them.
+/// Keeps packets from the addresses of another network's default link on that link, although the mesh `link` routes their
+/// `destinations`. In add-on mode, the mesh reaches the pod through both.
+pub(crate) fn keep_foreign_replies(pod: &mut Netlink, link: u32, destinations: &[IpNet]) -> meshwork_sys::Result<()> {
+    let table = FIRST_FOREIGN_TABLE.saturating_add(link);
+    let routes = pod.routes(RouteFilter::default())?.into_iter();
+    for default in routes.filter(|route| route.protocol != PROTOCOL && route.destination.prefix_len() == 0) {
+        let Some(output) = default.output.filter(|output| *output != link) else { continue };
+        for &destination in destinations.iter().filter(|it| default.destination.contains(*it) && it.prefix_len() > 0) {
+            pod.replace_route_in(table, &Route { destination, protocol: PROTOCOL, ..default })?;
+        }
+        for address in pod.addresses(output)?.iter().filter(|address| address.scope == Scope::Global) {
+            pod.add_flow_rule(&FlowRule::new(
+                address.net.addr().into(),
+                FlowAction::Lookup(table),
+                PRIORITY,
+                PROTOCOL,
+            ))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the rules of deleted links.
 pub(crate) fn remove_stale(pod: &mut Netlink) -> meshwork_sys::Result<()> {
     let rules = pod.flow_rules(PROTOCOL)?;
     if rules.is_empty() {
@@ -60,7 +85,11 @@ pub(crate) fn remove_stale(pod: &mut Netlink) -> meshwork_sys::Result<()> {
     }
     let links = pod.links()?;
     let is_stale = |rule: &&FlowRule| {
-        let is_of = |index: u32| rule.action == FlowAction::Lookup(FIRST_TABLE.saturating_add(index));
+        let is_of = |index: u32| {
+            [FIRST_TABLE, FIRST_FOREIGN_TABLE]
+                .iter()
+                .any(|first| rule.action == FlowAction::Lookup(first.saturating_add(index)))
+        };
         rule.priority == PRIORITY && !links.iter().any(|link| is_of(link.index))
     };
     rules.iter().filter(is_stale).try_for_each(|rule| pod.delete_flow_rule(rule))

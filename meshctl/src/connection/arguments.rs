@@ -23,7 +23,7 @@ pub(crate) struct OfferArguments {
 #[derive(Debug, Args)]
 pub(crate) struct ConnectArguments {
     /// kubectl context of the other cluster; repeatable; only in `kubectl meshwork`
-    #[arg(long, value_name = "CONTEXT", value_delimiter = ',', required_unless_present = "token_file")]
+    #[arg(long, value_name = "CONTEXT", value_delimiter = ',')]
     pub(crate) to: Vec<String>,
     /// File with the output of `cluster offer` in the other mesh, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "to")]
@@ -31,7 +31,7 @@ pub(crate) struct ConnectArguments {
     /// Cluster name that the other mesh gets here [default: its own, if that is unused]
     #[arg(long, value_name = "NAME")]
     pub(super) name: Option<String>,
-    /// Address of a node of the other cluster, such as its public one; repeatable [default: its live peers]
+    /// Address of a node of the other cluster, such as its public one; repeatable; with a token, give it to `cluster offer` [default: its live peers]
     #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "token_file")]
     pub(super) address: Vec<String>,
     /// A network that either side uses without having a route of its own to it; repeatable

@@ -65,6 +65,10 @@ pub(crate) fn connect(
     arguments: &ConnectArguments,
 ) -> anyhow::Result<()> {
     ensure!(others.len() == arguments.to.len(), "--to works only in `kubectl meshwork`; on a host, use --token-file");
+    ensure!(
+        !others.is_empty() || arguments.token_file.is_some(),
+        "name the other mesh with --token-file, or in `kubectl meshwork` with --to"
+    );
     let steps = plan_steps(local, others, arguments).context("cannot connect the clusters")?;
     print(global.output, &Vec::from_iter(steps.iter().map(|step| &step.terms)), |_, _| table(local, &steps))?;
     let dns = dns_changes([local].into_iter().chain(others.iter().copied()), true, &arguments.consent);
@@ -84,10 +88,7 @@ pub(crate) fn connect(
         )?,
         "cancelled; nothing was changed"
     );
-    steps
-        .iter()
-        .try_for_each(|step| apply(local, step))
-        .context("cannot connect the clusters; repeat the command to resume")?;
+    steps.iter().try_for_each(|step| apply(local, step)).context("cannot complete the connection")?;
     change_dns(dns, &arguments.consent)?;
     let deadline = Instant::now() + global.wait_timeout();
     for Step { remote, terms, .. } in &steps {
@@ -253,7 +254,8 @@ pub(crate) fn disconnect(
     }
     for (site, name) in removals {
         site.send(Call::Disconnect { name: name.clone(), release: arguments.release })?;
-        say(&format!("disconnected {} from {name}", site.label()));
+        let released = if arguments.release { ", and released its ranges" } else { "" };
+        say(&format!("disconnected {} from {name}{released}", site.label()));
     }
     let mut alone = Vec::new();
     for site in [local].into_iter().chain(others.iter().copied()) {

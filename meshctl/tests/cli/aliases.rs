@@ -20,7 +20,7 @@ const FORMS: &[(&str, &str, Nodes)] = &[
     ("forget 192.0.2.1", "peer forget 192.0.2.1", Nodes::Named),
     ("seal h2", "peer encryption force h2", Nodes::Named),
     ("unseal h2", "peer encryption auto h2", Nodes::Named),
-    ("clusters", "cluster list", Nodes::Named),
+    ("clusters", "cluster list", Nodes::All),
     ("invite --secret-file absent", "cluster invite --secret-file absent", Nodes::Any),
     ("events", "node events", Nodes::All),
     ("log debug", "node log debug", Nodes::Named),

@@ -72,7 +72,9 @@ pub(crate) enum RpcError {
     Timeout { peer: String, timeout: Duration },
     #[error("{peer} does not support this request; upgrade its meshd")]
     Unsupported { peer: String },
-    #[error("{peer} refused the request: this cluster's secret does not cover its cluster; run the command there")]
+    #[error(
+        "{peer} refused the request: this cluster's secret does not cover its cluster; only its own administrator can inspect it"
+    )]
     Forbidden { peer: String },
     #[error("{peer} {DECLINED}{reason}")]
     Declined { peer: String, reason: String },

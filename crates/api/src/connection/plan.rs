@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use meshwork_wire::service::cluster_label;
 
 use super::{Mapping, Profile, Side, Terms};
 
@@ -64,12 +65,13 @@ pub enum PlanError {
     #[error("in cluster {0}, {1}")]
     Obstacle(String, String),
     /// A range, and the pool that has no alias for it.
-    #[error("{1} has no unused alias for {0}; choose other private addresses with --alias-pool")]
+    #[error("{1} has no unused alias for {0}; give --alias-pool a private range with room for both sides")]
     NoAlias(IpNet, IpNet),
-    /// The name is taken or invalid.
-    #[error(
-        "the cluster name {0:?} is in use or invalid; choose another of up to 63 letters, digits, `-`, `_` and `.`"
-    )]
+    /// The name, or its form in DNS, is taken.
+    #[error("the cluster name {0:?} is in use; choose another, or omit --name to renew that connection")]
+    NameInUse(String),
+    /// The name is invalid.
+    #[error("the cluster name {0:?} is invalid; use up to 63 letters, digits, `-`, `_` and `.`")]
     Name(String),
     /// A range of the other mesh, and a local network.
     #[error(
@@ -198,11 +200,15 @@ impl Profile {
         let is_within = |one: &str, other: &str| format!(".{one}").ends_with(&format!(".{other}"));
         let remote = self.connections.iter().map(|connection| &connection.terms.remote.name);
         let mut used = self.names.iter().chain(remote).chain([&self.cluster]);
-        let is_free = (1..=63).contains(&name.len())
+        let is_valid = (1..=63).contains(&name.len())
             && name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
-            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter))
-            && !used.any(|used| is_within(used, name) || is_within(name, used));
-        is_free.then_some(()).ok_or_else(|| PlanError::Name(name.to_owned()))
+            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter));
+        if !is_valid {
+            return Err(PlanError::Name(name.to_owned()));
+        }
+        let is_free = !used
+            .any(|used| is_within(used, name) || is_within(name, used) || cluster_label(used) == cluster_label(name));
+        is_free.then_some(()).ok_or_else(|| PlanError::NameInUse(name.to_owned()))
     }
 
     fn aliases(&self) -> impl Iterator<Item = &Mapping> {

@@ -82,7 +82,7 @@ fn the_other_mesh_cannot_claim_local_names_or_networks_or_the_internet() {
         assert!(!accepts(&|terms| terms.remote.ranges[0].seen_as = range), "{range}");
         assert!(!accepts(&|terms| terms.remote.external_ranges.push(range)), "{range}");
     }
-    for name in ["east", "", "a b", "-x", "hosts.east"] {
+    for name in ["east", "EAST", "east_", "", "a b", "-x", "hosts.east"] {
         assert!(!accepts(&|terms| terms.remote.name = name.to_owned()), "{name}");
     }
 }

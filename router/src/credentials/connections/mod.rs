@@ -64,7 +64,7 @@ pub(crate) enum ConnectionError {
     Uncounted,
     #[error("there is no connection to {0:?}; `meshctl cluster list` shows the names")]
     Unknown(String),
-    #[error("invalid connection token; copy the complete output of `meshctl cluster offer`")]
+    #[error("invalid connection token; copy the complete output of `meshctl cluster offer`, not a join token")]
     InvalidToken,
     #[error("the token's mesh did not accept the request: {0}")]
     Remote(String),

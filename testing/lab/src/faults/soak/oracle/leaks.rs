@@ -134,7 +134,14 @@ fn growth(before: &Inventory, after: &Inventory, hosts: usize) -> Vec<String> {
 }
 
 fn remnants(history: &History, after: &Inventory, all: &[Inventory]) -> Vec<String> {
-    let is_in_use = |address: &IpAddr| all.iter().any(|it| it.leased.contains(address) || it.own.contains(address));
+    // The lab, as the other CNI, routes an add-on pod's own address for as long as the pod exists.
+    let is_in_use = |address: &IpAddr| {
+        all.iter().any(|it| {
+            it.leased.contains(address)
+                || it.own.contains(address)
+                || it.listing.contains(&format!("{address} dev ext"))
+        })
+    };
     let released =
         BTreeSet::from_iter(history.held.iter().map(|(it, _)| it).filter(|it| !is_in_use(it)).map(IpAddr::to_string));
     let lines = after.listing.lines().filter(|line| line.split([' ', ',', '\t']).any(|word| released.contains(word)));
