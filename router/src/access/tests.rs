@@ -302,7 +302,7 @@ impl World {
         let (mut terms, secret) = (Terms::default(), Secret::generate([OF_B; 32]));
         (terms.remote.name, terms.remote.ranges) = ("far".to_owned(), serde_json::from_value(ranges).unwrap());
         let side = SideId::new(&secret, &terms);
-        self.announcement.active.insert(side.opposite());
+        self.announcement.active.insert(side.opposite(), Vec::new());
         let mut record = self.net.mesh.record(id(5)).unwrap().clone();
         record.ranges.v4 = self.net.mesh.config().range4;
         self.net.publish::<Peers>(id(5), &(), &record);

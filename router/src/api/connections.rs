@@ -1,5 +1,7 @@
 //! Routes and peer requests for connections to other meshes.
 
+use std::time::{Duration, Instant};
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -11,7 +13,7 @@ use meshwork_identity::Secret;
 use super::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::credentials::{ConnectionError, FetchConnection};
-use crate::node::NodeGone;
+use crate::node::{NodeGone, NodeHandle};
 use crate::rpc::{Call, Outcome, Refusal};
 
 pub(super) async fn profile(State(context): State<Context>) -> Reply<Profile> {
@@ -53,6 +55,15 @@ pub(super) async fn disconnect(State(context): State<Context>, Body(request): Bo
 /// A client that closes its socket must not stop a change between saving and applying it.
 async fn uninterrupted(change: impl Future<Output = Result<(), ApiError>> + Send + 'static) -> Reply<Done> {
     tokio::spawn(change).await.map_err(|_| NodeGone)?.map(|()| Json(Done {}))
+}
+
+/// Gives a node that has just joined the time to fetch its mesh's connections, or at least to block their ranges.
+pub(super) async fn before_first_packet(node: &NodeHandle) -> Result<(), NodeGone> {
+    let deadline = Instant::now() + Duration::from_secs(3);
+    while !node.has_fetched_connections().await? && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
 }
 
 /// Refuses a command that is meant for the clusters of this mesh.

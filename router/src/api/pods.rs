@@ -115,6 +115,7 @@ pub(super) async fn confirm(State(services): State<Services>, Body(request): Bod
         let message = "cannot confirm an address-only lease: its link is not managed by meshd";
         return Err(ApiError::bad_request(message, "request it again without `address_only`"));
     }
+    super::connections::before_first_packet(&services.node).await?;
     // The pod has no connectivity until it is confirmed.
     services.policy.before_first_packet(&lease.host_interface).await?;
     services.node.route_pod(lease.host_interface.clone(), key(&lease)).await??;

@@ -25,7 +25,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Connections {
-    /// `None` once the node has been ready.
+    /// Set when the node is first ready otherwise, and moved into the past once it has the connections.
     fetch_deadline: Cell<Option<Instant>>,
     /// The networks that settings name, which no other mesh may take.
     configured: Vec<IpNet>,
@@ -47,7 +47,7 @@ impl Connections {
             external_ranges: settings.add_on.external_pod_range.clone(),
             targets: BTreeSet::new(),
             review_at: now,
-            fetch_deadline: Cell::new(Some(now + FETCH_TIMEOUT)),
+            fetch_deadline: Cell::new(None),
             ranges: watch::Sender::default(),
             announced: Arc::default(),
         }
@@ -68,14 +68,16 @@ impl Connections {
         }
     }
 
-    /// Call it only if the node is otherwise ready. Pods that start earlier would send to the other meshes unencrypted.
+    /// Call it only if the node is otherwise ready. Pods that start earlier would not reach the other meshes.
     pub(crate) fn are_fetched(&self, now: Instant, mesh: &Mesh) -> bool {
         let Connected { active, removed, .. } = mesh.connected();
         let is_known = |id: &SideId| removed.contains_key(id) || active.iter().any(|(known, _)| known == id);
         let is_complete =
-            || announcements(mesh).iter().all(|(_, is_alive, it)| !is_alive || it.active.iter().all(is_known));
-        self.fetch_deadline.update(|deadline| deadline.filter(|deadline| now < *deadline && !is_complete()));
-        self.fetch_deadline.get().is_none()
+            || announcements(mesh).iter().all(|(_, is_alive, it)| !is_alive || it.active.keys().all(is_known));
+        let deadline = self.fetch_deadline.get().unwrap_or(now + FETCH_TIMEOUT);
+        let is_done = now >= deadline || is_complete();
+        self.fetch_deadline.set(Some(if is_done { deadline.min(now) } else { deadline }));
+        is_done
     }
 
     pub(crate) fn changed(&mut self, now: Instant) {

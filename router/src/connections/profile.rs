@@ -100,7 +100,7 @@ fn connected_clusters(mesh: &Mesh) -> Vec<ConnectedCluster> {
     let described = mesh.connected().active.iter().map(|(id, terms)| {
         let (mut cluster, lagging) = (
             ConnectedCluster::default(),
-            announced.iter().filter(|(_, is_alive, it)| *is_alive && !it.active.contains(id)),
+            announced.iter().filter(|(_, is_alive, it)| *is_alive && !it.active.contains_key(id)),
         );
         (cluster.id, cluster.terms, cluster.reachable) =
             (id.connection(), terms.clone(), mesh.reachable_through(*id).count());

@@ -63,7 +63,8 @@ impl Store for Announcements {
 /// The connections that a node has. Their terms and secrets are not in gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
-    pub(crate) active: BTreeSet<SideId>,
+    /// With the ranges that are routed to each, which a node blocks until it has the connection.
+    pub(crate) active: BTreeMap<SideId, Vec<IpNet>>,
     /// With whether their ranges are released.
     pub(crate) removed: BTreeMap<SideId, bool>,
 }
@@ -109,7 +110,10 @@ impl Connected {
     }
 
     pub(super) fn announcement(&self) -> Announcement {
-        Announcement { active: self.active.iter().map(|(id, _)| *id).collect(), removed: self.removed.clone() }
+        Announcement {
+            active: self.active.iter().map(|(id, terms)| (*id, terms.routed_ranges().collect())).collect(),
+            removed: self.removed.clone(),
+        }
     }
 }
 

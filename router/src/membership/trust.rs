@@ -380,7 +380,7 @@ impl Trust {
     fn claimed_connections(&self, gossip: &Gossip, peer: PeerId) -> impl Iterator<Item = SideId> {
         let announced = gossip.get::<Announcements>(peer, &()).unwrap_or_default().active;
         let own = self.connected.active.iter().map(|(id, _)| id).chain(self.connected.removed.keys());
-        own.copied().filter(move |id| announced.contains(&id.opposite()))
+        own.copied().filter(move |id| announced.contains_key(&id.opposite()))
     }
 
     fn is_of_other_mesh(&self, gossip: &Gossip, peer: PeerId) -> bool {

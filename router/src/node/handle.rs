@@ -252,6 +252,7 @@ impl NodeHandle {
         fn revocation_target(name: String) -> Result<model::PeerName, NameError> = node.revocation_target(&name);
         fn external_pods() -> BTreeMap<IpAddr, ExternalPod> =
             node.add_on.as_ref().map(|add_on| add_on.pods().clone()).unwrap_or_default();
+        fn has_fetched_connections() -> bool = node.connections.are_fetched(Instant::now(), &node.mesh);
         fn is_add_on() -> bool = node.add_on.is_some();
         fn report_external(labels: BTreeMap<PodKey, LabelRecord>, failure: Option<String>) -> () =
             node.report_external(labels, failure);

@@ -4,7 +4,7 @@
 mod offer;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -175,6 +175,7 @@ impl Rotator {
     /// Follows the other nodes of this mesh until the event loop ends. It sleeps while the mesh has no connections.
     pub(super) async fn replicate_connections(self: Arc<Self>) -> Result<(), NodeGone> {
         let (announced, mut is_unsaved) = (self.node.watch_announcements().await?, false);
+        let mut forbidden = BTreeSet::new();
         loop {
             let announcements = self.node.announcements().await?;
             let mut removed = BTreeMap::<SideId, bool>::new();
@@ -184,16 +185,24 @@ impl Rotator {
             let mut holders = BTreeMap::<SideId, Vec<PeerId>>::new();
             for (peer, _, it) in announcements.iter().filter(|(_, is_alive, _)| *is_alive) {
                 it.active
-                    .iter()
+                    .keys()
                     .filter(|id| !removed.contains_key(id))
                     .for_each(|id| holders.entry(*id).or_default().push(*peer));
             }
-            let (fetched, mut faults) = self.fetch(holders).await;
+            // Fetching can take long, and pods must not send to those ranges unencrypted meanwhile.
+            let mut state = self.state.lock().await;
+            let mut table = state.stored.table.clone();
+            table.merge_removed(unix_time(), &removed);
+            table.update_awaited(announcements.into_iter().flat_map(|(.., it)| it.active).collect(), &forbidden);
+            is_unsaved |= table != state.stored.table;
+            self.apply_table(&mut state, table).await?;
+            drop(state);
+
+            let (fetched, mut faults) = self.fetch(holders, &mut forbidden).await;
             let needs_retry = !faults.is_empty();
 
             let mut state = self.state.lock().await;
             let mut table = state.stored.table.clone();
-            table.merge_removed(unix_time(), &removed);
             for (id, (terms, shared)) in fetched {
                 let current = newest_secret(&state, id).and_then(|it| Secret::parse_hex(&it.secret).ok());
                 let is_newer = current.is_some_and(|current| shared.replaces.contains(&current.key_id()));
@@ -201,6 +210,7 @@ impl Rotator {
                     table.connections.insert(id, Connection { terms, secret: shared.secret.clone() });
                 }
             }
+            table.update_awaited(BTreeMap::new(), &forbidden);
             if is_unsaved || table != state.stored.table {
                 // A full disk must not delay a disconnection.
                 let failure = self.save_table(&table).await.err();
@@ -226,6 +236,7 @@ impl Rotator {
     async fn fetch(
         &self,
         mut holders: BTreeMap<SideId, Vec<PeerId>>,
+        forbidden: &mut BTreeSet<SideId>,
     ) -> (Vec<(SideId, (Terms, SharedSecret))>, Vec<Fault>) {
         let state = self.state.lock().await;
         let is_behind = state.behind_since.is_some_and(|since| since.elapsed() >= MAX_INTERVAL);
@@ -240,7 +251,7 @@ impl Rotator {
             {
                 Ok(connection) => fetched.push((id, connection)),
                 // A restricted cluster takes no part in its mesh's connections.
-                Err(RpcError::Forbidden { .. }) => {}
+                Err(RpcError::Forbidden { .. }) => drop(forbidden.insert(id)),
                 Err(error) => faults.push(Fault::from_error(
                     code::CONNECTION_NOT_APPLIED,
                     format!("cannot fetch a connection to another mesh: {error}"),

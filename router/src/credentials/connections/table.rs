@@ -2,7 +2,7 @@
 //!
 //! A connection is never edited and a removal is final, so nodes converge by taking the union of both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use meshwork_api::connection::{ConnectedCluster, Profile, Terms};
@@ -17,6 +17,9 @@ use crate::membership::connected::{Connected, SideId};
 /// Twice the number that can be active, because each side of a partition can add its own.
 const MAX_CONNECTIONS: usize = 2 * meshwork_identity::MAX_CLUSTER_SECRETS;
 
+/// More than the terms of a connection can have.
+const MAX_AWAITED_RANGES: usize = 32;
+
 /// A node that stays offline for more removals than this brings the earlier connections back.
 const MAX_REMOVED: usize = 128;
 
@@ -30,6 +33,8 @@ pub(crate) struct Table {
     pub(super) connections: BTreeMap<SideId, Connection>,
     /// The latest first.
     removed: Vec<Removed>,
+    /// The ranges of the connections that peers have and this node has not fetched. They are blocked meanwhile.
+    awaited: BTreeMap<SideId, Vec<IpNet>>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -97,6 +102,17 @@ impl Table {
         self.release(|id, _| announced.get(&id) == Some(&true));
     }
 
+    /// Adds the connections that peers announce, and forgets those that have arrived, have ended or are `forbidden`.
+    pub(super) fn update_awaited(&mut self, announced: BTreeMap<SideId, Vec<IpNet>>, forbidden: &BTreeSet<SideId>) {
+        let mut all = std::mem::take(&mut self.awaited);
+        all.extend(announced.into_iter().filter(|(_, ranges)| ranges.len() <= MAX_AWAITED_RANGES));
+        self.awaited = all
+            .into_iter()
+            .filter(|(id, _)| self.has_room_for(*id) && !forbidden.contains(id))
+            .take(MAX_CONNECTIONS)
+            .collect();
+    }
+
     /// Unblocks the ranges of removed connections, which are selected by ID and name. Returns whether there are any.
     pub(super) fn release(&mut self, is_selected: impl Fn(SideId, &str) -> bool) -> bool {
         let selected = self.removed.iter_mut().filter(|it| is_selected(it.id, &it.name));
@@ -143,7 +159,7 @@ impl Table {
                 }
             }
         }
-        let blocked = self.removed.iter().flat_map(|it| it.blocked.iter().copied());
+        let blocked = self.removed.iter().flat_map(|it| &it.blocked).chain(self.awaited.values().flatten()).copied();
         // Other nodes may resolve names into the ranges of a connection that this one cannot apply.
         let ranges = self.connections.values().flat_map(|it| it.terms.routed_ranges()).chain(blocked);
         usable.connected.ranges = IpNet::aggregate(&subtract_all(ranges, &config.overlay_ranges()));
@@ -155,4 +171,24 @@ impl Table {
 fn with_secret(secrets: &Secrets, id: SideId, secret: &str) -> Result<Secrets, meshwork_identity::SecretError> {
     let limited = secrets.iter().filter_map(|it| Some((secrets.limit(it.key_id())?.to_owned(), it.clone())));
     secrets.clone().with_limited(limited.chain([(id.scope(), Secret::parse_hex(secret)?)]).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Fixture, secrets};
+
+    #[test]
+    fn announced_ranges_are_blocked_through_a_restart_until_the_connection_ends() {
+        let (net, id) = (Fixture::new(&[]), SideId::new(&Secret::generate([9; 32]), &Terms::default()));
+        let blocked = |table: &Table| table.usable(net.mesh.config(), &secrets(1)).connected.ranges;
+        let (mut table, ranges) = (Table::default(), vec!["244.16.0.0/12".parse::<IpNet>().unwrap()]);
+        table.update_awaited([(id, ranges.clone())].into(), &BTreeSet::new());
+        table = serde_json::from_slice(&serde_json::to_vec(&table).unwrap()).unwrap();
+        table.update_awaited(BTreeMap::new(), &BTreeSet::new());
+        assert_eq!(blocked(&table), ranges);
+        table.merge_removed(0, &[(id, false)].into());
+        table.update_awaited([(id, ranges)].into(), &BTreeSet::new());
+        assert_eq!(blocked(&table), []);
+    }
 }

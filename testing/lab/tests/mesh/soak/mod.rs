@@ -97,3 +97,9 @@ fn host_traffic_stays_encrypted_when_a_link_returns_or_a_machine_is_replaced() {
 fn the_last_isolated_pod_of_a_node_leaves_no_rules_behind() {
     assert_passes(soak("soakpool", Some(include_str!("last-pool-pod.json")), &[]));
 }
+
+#[test]
+#[ignore = "takes minutes: make test-soak"]
+fn a_node_that_is_cut_off_as_it_joins_sends_nothing_unencrypted_to_a_connected_mesh() {
+    assert_passes(soak("soakconnected", Some(include_str!("new-node-of-connected-mesh.json")), &[]));
+}
