@@ -65,7 +65,7 @@ pub(super) fn ruleset(overlay: &Overlay) -> Ruleset {
     hide(&mut rules, overlay);
     keep_pod_sources(&mut rules);
     nat(&mut rules, overlay, &devices);
-    guard(&mut rules, &devices);
+    guard(&mut rules, overlay, &devices);
     rules
 }
 
@@ -294,7 +294,12 @@ fn nat(rules: &mut Ruleset, overlay: &Overlay, devices: &OverlayDevices) {
 }
 
 /// Addresses managed by another plugin are exempt: they follow that plugin's route, or else our unreachable route.
-fn guard(rules: &mut Ruleset, devices: &OverlayDevices) {
+fn guard(rules: &mut Ruleset, overlay: &Overlay, devices: &OverlayDevices) {
+    if overlay.clear.is_some() {
+        // The tunnel accepts a newly received block before the kernel's route to its former owner is gone.
+        let relayed = format!("iifname {TUN_NAME:?} oifname {{ {VXLAN_NAME:?}, {VXLAN6_NAME:?} }}");
+        rules.add(Guard::Overlay, format!("{relayed} ct status & (snat | dnat) == 0"), Deny(CLEAR_BLOCKED));
+    }
     devices.pass(rules, Guard::Overlay, "oifname");
     let drop = Deny(CLEAR_BLOCKED);
     for (ip, family) in FAMILIES {

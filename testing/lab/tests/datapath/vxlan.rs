@@ -33,6 +33,17 @@ fn only_nodes_that_both_allow_it_use_vxlan() {
     assert!(is_plaintext(&lab, &pods[0], &pods[1]), "both allow it");
     assert!(!is_plaintext(&lab, &pods[0], &pods[2]), "the stricter side wins");
     assert!(!is_plaintext(&lab, &pods[2], &pods[1]), "from either end");
+
+    // As if h1 had just received this address from h2, and still had the old route.
+    let IpAddr::V4(own) = pods[0].ipv4().unwrap() else { unreachable!() };
+    let (moved, former) = (IpAddr::V4((own.to_bits() + 1).into()), pods[1].ipv4().unwrap());
+    let stale = format!("ip route add {moved} $(ip route get {former} | grep -o 'via .* dev [^ ]*') onlink");
+    lab.host(1).exec(["sh", "-ec", &stale]).unwrap();
+    for (from, is_readable) in [(&pods[0], true), (&pods[2], false)] {
+        let capture = lab.capture("relayed", "").unwrap();
+        Ping::to(moved).marked(MARKER).run(from.namespace()).unwrap();
+        assert_eq!(finish_capture(&lab, capture).iter().any(|packet| packet.contains(MARKER)), is_readable);
+    }
 }
 
 #[test]

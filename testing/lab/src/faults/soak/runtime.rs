@@ -208,7 +208,8 @@ impl<'a> Runtime<'a> {
             workload.set_offered(Method::Floating, wanted.holds_floating);
         }
         if self.lacks_export(workload) {
-            let addresses = String::from_iter(pod.addresses().iter().map(|address| format!(" --address {address}")));
+            let addresses = pod.addresses().iter().filter(|address| self.plan.pods.contains(**address));
+            let addresses = String::from_iter(addresses.map(|address| format!(" --address {address}")));
             let command = format!("service export {}.lab {PORT}{addresses}", super::workload::service_of(pod.name()));
             workload.set_offered(Method::Service, self.host.meshctl(&Vec::from_iter(command.split(' '))).is_ok());
         }
