@@ -91,7 +91,11 @@ impl Scene {
 
     /// The largest share of the client's packets that a host routes during a short period of traffic.
     fn routed_share(&self, connection: &impl Echo) -> f64 {
-        let routed = |host: &Host| number_after(&sh(host, "nft reset counter inet test routed"), "packets");
+        // A concurrent change of any table interrupts the command, possibly after the reset, so the sample counts as routed.
+        let routed = |host: &Host| match host.exec(["nft", "reset counter inet test routed"]) {
+            Err(error) if error.to_string().contains("Interrupted system call") => u64::MAX,
+            output => number_after(&output.unwrap(), "packets"),
+        };
         let of_client = || self.client_counters().into_iter().skip(1).step_by(8).sum::<u64>();
         let most_routed = || self.lab.hosts().iter().map(routed).max().unwrap();
         let (before, _, started) = (of_client(), most_routed(), Instant::now());

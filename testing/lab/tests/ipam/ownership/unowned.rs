@@ -26,7 +26,7 @@ fn addresses_that_were_lost_with_all_their_records_are_reported_and_can_be_adopt
     lab.reboot(1).unwrap();
     [witness, newcomer].into_iter().for_each(start);
     let refusal = witness.meshctl(&["ipam", "adopt"]).unwrap_err().to_string();
-    assert!(refusal.contains("remove all dead peers"), "{refusal}");
+    assert!(refusal.contains("nothing_to_adopt"), "{refusal}");
 
     witness.kill().unwrap();
     newcomer.meshctl(&["peer", "remove", "h1", "--force"]).unwrap();
