@@ -288,6 +288,7 @@ bench-services:
 scale: build
 	$(ROOT) $(BIN)/meshlab scale $(SCALE)
 
+# The release build links mesh-cni with musl, whose bindings lack some constants.
 lint:
 	@scripts/setup lint
 	cargo fmt --all -- --check
@@ -295,6 +296,7 @@ lint:
 	scripts/check-links
 	$(MESHWORK_TOOLS)/deny/bin/cargo-deny --locked check bans licenses sources
 	cargo clippy --locked --workspace --all-targets --features meshwork-tunnel/bench-internals -- -D warnings
+	TARGET_CC=cc cargo check --locked -p meshwork-sys --target "$$(uname -m)-unknown-linux-musl"
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --document-private-items
 
 clean:

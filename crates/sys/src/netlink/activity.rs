@@ -5,6 +5,8 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use super::netfilter::{Message, NetfilterSocket, bytes_at, find, text};
 use crate::Result;
 
+/// The `libc` crate lacks it for musl, with which the CNI plugin is linked.
+const RTM_GETSTATS: u16 = 94;
 /// The sizes of `struct if_stats_msg` and `struct ifinfomsg`.
 const STATISTICS_HEADER: usize = 12;
 const LINK_HEADER: usize = 16;
@@ -31,7 +33,7 @@ pub struct LinkDetails {
 pub fn packet_counts() -> Result<Vec<(u32, u64)>> {
     let rest = [0, u32::from(LINK_STATISTICS)].map(u32::to_ne_bytes);
     let mut socket = NetfilterSocket::open_protocol(NETLINK_ROUTE, "read interface counters")?;
-    socket.collect(libc::RTM_GETSTATS, 0, rest.as_flattened(), read_count)
+    socket.collect(RTM_GETSTATS, 0, rest.as_flattened(), read_count)
 }
 
 /// `None` if the interface does not exist.
