@@ -19,6 +19,9 @@ use crate::proto::{Machine, Output};
 use crate::session::Session;
 use crate::session::peer::Endpoint;
 
+/// The peers with the same public key that get an answer.
+const MAX_CLAIMANTS: usize = 8;
+
 impl Machine {
     /// Dispatches a handshake message.
     pub(crate) fn handle_handshake(&mut self, datagram: &[u8], from: Endpoint, now: Instant) -> Result<(), Drop> {
@@ -32,13 +35,33 @@ impl Machine {
     }
 
     fn handle_initiation(&mut self, header: Header, datagram: &[u8], from: Endpoint, now: Instant) -> Result<(), Drop> {
-        let seed = self.random_seed();
-        let (identity, incarnation) = (self.config.identity.clone(), self.config.incarnation);
-        let received = Received::read(header, datagram, &identity, incarnation, &self.secrets, seed)?;
-        let Some(&id) = self.peers_by_key.get(&received.noise_key).and_then(|claimants| claimants.first()) else {
+        let read = |machine: &mut Self| {
+            let seed = machine.random_seed();
+            Received::read(
+                header,
+                datagram,
+                &machine.config.identity,
+                machine.config.incarnation,
+                &machine.secrets,
+                seed,
+            )
+        };
+        let received = read(self)?;
+        let claimants = self.peers_by_key.get(&received.noise_key).into_iter().flatten();
+        let [first, ref others @ ..] = Vec::from_iter(claimants.copied().take(MAX_CLAIMANTS))[..] else {
             return self.early.keep(datagram, from, now);
         };
-        let index = self.random_index();
+        // A peer can copy another's public key. The owner accepts only the answer that is addressed to its ID.
+        let mut result = self.answer_initiation(first, received, from, now);
+        for id in others {
+            let received = read(self)?;
+            result = result.or(self.answer_initiation(*id, received, from, now));
+        }
+        result
+    }
+
+    fn answer_initiation(&mut self, id: PeerId, received: Received, from: Endpoint, now: Instant) -> Result<(), Drop> {
+        let (me, index) = (self.config.identity.peer_id(), self.random_index());
         let state = self.peers.get_mut(&id).ok_or(Drop::UnknownPeer)?;
         let is_limited = self.secrets.iter().any(|secret| secret.key_id == received.key_id && secret.is_limited);
         if is_limited && !state.peer.limited.contains(&received.key_id) {
@@ -50,7 +73,7 @@ impl Machine {
         state.last_seen = received.sequence;
         // Simultaneous open: the lower ID's initiation wins. If ours is a retry or went to a different address, it may
         // never arrive, so answer this one too. Ours stays open: if both sides gave up, both responses would be dropped.
-        let winning = state.attempt.as_ref().filter(|_| identity.peer_id() < id);
+        let winning = state.attempt.as_ref().filter(|_| me < id);
         if winning.is_some_and(|attempt| state.failures == 0 && attempt.is_fresh(now) && attempt.went_to(from)) {
             return Ok(());
         }

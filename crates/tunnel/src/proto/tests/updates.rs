@@ -40,14 +40,14 @@ fn changes_reuse_the_route_buffers_and_unchanged_peers_publish_nothing() {
 }
 
 #[test]
-fn key_passes_to_the_next_claimant_when_its_holder_is_removed() {
+fn a_peer_that_copies_a_public_key_does_not_lock_out_its_owner() {
     let mut pair = Pair::new(1, Faults::default());
     let holder = TunnelPeer { noise_key: pair.nodes[0].identity.noise_public(), ..peer(9) };
     let (removed, claimant) = (holder.id, TunnelPeer { id: pair.peer_id(1), ..holder.clone() });
     pair.nodes[1].machine.update_peers(vec![holder, claimant], &[], pair.now);
     pair.introduce(0, true);
     pair.run_ms(100);
-    assert_eq!(pair.state(0), PathState::Handshaking);
+    assert_eq!(pair.state(0), PathState::Established);
     pair.nodes[1].machine.update_peers(Vec::new(), &[removed], pair.now);
     pair.run_ms(1000);
     assert_eq!([pair.state(0), pair.state(1)], [PathState::Established; 2]);
