@@ -69,6 +69,7 @@ pub(crate) fn run(cli: &Cli) -> anyhow::Result<bool> {
         Command::Route { command: RouteCommand::Bgp } => show(global, &client, table::bgp),
         Command::Route { command: RouteCommand::List } => show(global, &client, table::routes),
         Command::Join(arguments) => membership::join(global, &client, arguments),
+        Command::Trust(arguments) => crate::trust::run(global, &client, arguments),
         Command::Token(command) => done(crate::token::run(global, &client, command)),
         Command::Cluster { command: ClusterCommand::Invite(arguments) } => done(invite::invite(&client, arguments)),
         Command::Leave { force } => membership::leave(global, &client, *force),

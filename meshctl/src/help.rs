@@ -12,9 +12,9 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Diagnostic", &["status", "check", "trace", "flows", "ui", "report"]),
     (
         "Management",
-        &["node", "peer", "cluster", "token", "secret", "ipam", "pool", "route", "dns", "service", "policy"],
+        &["node", "peer", "cluster", "token", "secret", "trust", "ipam", "pool", "route", "dns", "service", "policy"],
     ),
-    ("Other", &["version", "completion"]),
+    ("Other", &["version"]),
 ];
 
 const EXAMPLES: &[&str] = &[
@@ -25,6 +25,7 @@ const EXAMPLES: &[&str] = &[
     "peer connections                       # find out why a peer does not connect",
     "policy explain shop/web shop/db 5432   # find out why a connection is dropped",
     "peer remove node-3                     # recover a dead node's addresses",
+    "completion bash                        # print a completion script for a shell",
     "help peer remove                       # show the help of a command",
 ];
 

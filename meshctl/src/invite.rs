@@ -9,6 +9,7 @@ use clap::Args;
 use meshwork_api::client::Client;
 use meshwork_api::model::{Done, StatusReport};
 use meshwork_api::rotation::ExportedSecrets;
+use meshwork_api::trust::TrustMode;
 use meshwork_identity::{Invitation, MAX_MEMBERS, Secret};
 
 use crate::membership::addresses;
@@ -35,6 +36,9 @@ pub(crate) fn invite(client: &Client, arguments: &InviteArguments) -> anyhow::Re
     let secret =
         Secret::parse_hex(&secret).with_context(|| format!("{} does not contain a valid secret", file.display()))?;
     let report: StatusReport = client.get("/v1/status")?;
+    if report.trust != TrustMode::Open {
+        bail!("cannot create the invitation: the hosts of a locked mesh need certificates; use `meshctl token create`");
+    }
     // The file may be read-only and older than a rotation. Daemons of earlier releases lack the route.
     let exported = client.post::<_, ExportedSecrets>("/v1/secret/export", &Done {}).ok();
     let newest =

@@ -38,6 +38,7 @@ mod style;
 mod table;
 mod token;
 mod trace;
+mod trust;
 mod ui;
 mod units;
 

@@ -4,7 +4,8 @@ use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use meshwork_api::client::Client;
 use meshwork_api::credentials::{NewToken, TokenList, TokenOptions, TokenRequest, TokenRevocation};
-use meshwork_api::model::Done;
+use meshwork_api::model::{Done, StatusReport};
+use meshwork_api::trust::{TokenLimits, TrustMode};
 use meshwork_credentials::ledger::{MAX_TTL_S, MAX_USES};
 
 use crate::cli::Global;
@@ -12,6 +13,7 @@ use crate::help::examples;
 use crate::membership::addresses;
 use crate::output::print;
 use crate::table;
+use crate::trust::ClaimArguments;
 use crate::units::age;
 
 #[derive(Debug, Subcommand)]
@@ -19,7 +21,7 @@ pub(crate) enum TokenCommand {
     /// Print a token with which hosts or clusters join this mesh
     ///
     /// The token contains no mesh secret. This node confirms each use, so it must stay in the mesh until then.
-    #[command(after_help = examples(&["token create > token", "token create --ttl 10m --uses 1 --cluster west"]))]
+    #[command(after_help = examples(&["token create > token", "token create --ttl 10m --uses 1 --cluster west", "token create --prefix-length 24 --namespace shop --label site=store-7"]))]
     Create {
         /// Lifetime, such as 10m or 7d; at most 365 days
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = lifetime)]
@@ -36,6 +38,11 @@ pub(crate) enum TokenCommand {
         /// Address at which joiners reach the mesh, as HOST or HOST:PORT; repeatable [default: live peers and TCP listeners]
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         address: Vec<String>,
+        /// Give each host an IPv4 range of its own, of this size. This and the following options need a locked mesh
+        #[arg(long, value_name = "BITS", value_parser = clap::value_parser!(u8).range(16..=28))]
+        prefix_length: Option<u8>,
+        #[command(flatten)]
+        claims: Box<ClaimArguments>,
     },
     /// List the valid tokens of the mesh
     List,
@@ -53,20 +60,43 @@ pub(crate) fn lifetime(text: &str) -> Result<u32, String> {
     meshwork_settings::seconds(1..=MAX_TTL_S)(text)
 }
 
+pub(crate) fn describe_limits(limits: &TokenLimits) -> String {
+    let mut claims = limits.claims.clone();
+    claims.ranges.retain(|range| limits.prefix_length.is_none() || range.addr().is_ipv6());
+    let own = limits.prefix_length.map(|length| format!("its own /{length}; ")).unwrap_or_default();
+    format!("{} for {own}{claims}", if claims.name.is_empty() { "each host" } else { &claims.name })
+}
+
 pub(crate) fn run(global: &Global, client: &Client, command: &TokenCommand) -> anyhow::Result<()> {
     match command {
-        TokenCommand::Create { ttl, uses, cluster, ephemeral, address } => {
-            let addresses =
-                addresses::choose(client, &client.get("/v1/status")?, address).context("cannot create the token")?;
+        TokenCommand::Create { ttl, uses, cluster, ephemeral, address, prefix_length, claims } => {
+            let (status, mut limits) = (client.get::<StatusReport>("/v1/status")?, TokenLimits::default());
+            limits.prefix_length = *prefix_length;
+            claims.apply(&mut limits.claims);
+            let limits = Some(limits).filter(|limits| *limits != TokenLimits::default());
+            if limits.is_some() && status.trust == TrustMode::Open {
+                bail!(
+                    "cannot create the token: an open mesh cannot limit its hosts; lock it first with `meshctl trust enable`"
+                );
+            }
+            let addresses = addresses::choose(client, &status, address).context("cannot create the token")?;
             let request = TokenRequest { ttl_s: *ttl, uses: *uses, cluster: cluster.clone(), addresses };
-            let created: NewToken = client.post("/v1/tokens", &TokenOptions::new(request, *ephemeral))?;
+            let mut options = TokenOptions::new(request, *ephemeral);
+            options.limits = limits;
+            let created: NewToken = client.post("/v1/tokens", &options)?;
             if *ephemeral && !created.report.ephemeral {
                 client.post::<_, Done>("/v1/tokens/revoke", &TokenRevocation { id: created.report.info.id })?;
                 bail!("cannot create the token: this node's meshd does not support --ephemeral; upgrade it");
             }
             match cluster.as_ref().filter(|_| created.report.info.restricted) {
                 Some(name) => eprintln!("meshctl: the token grants only the secret of cluster {name}"),
+                None if status.trust == TrustMode::Enforce => {}
                 None => eprintln!("meshctl: the token grants this node's mesh secret and all of its cluster secrets"),
+            }
+            if let Some(limits) = &created.report.limits {
+                let condition =
+                    if status.trust == TrustMode::Audit { " (not binding before `meshctl trust enforce`)" } else { "" };
+                eprintln!("meshctl: the token certifies {}{condition}", describe_limits(limits));
             }
             eprintln!("meshctl: the token expires in {}", age(f64::from(*ttl)));
             print(global.output, &created, |created, _| format!("{}\n", created.token))

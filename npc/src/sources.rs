@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 
+use meshwork_api::trust::LABEL_PREFIX;
 use meshwork_wire::labels::LabelKeys;
 
 use crate::manifest::Object;
@@ -301,13 +302,38 @@ impl Sources {
             let nodes = self.mesh.values().filter(move |node| node.here.is_some() == here);
             nodes.filter(move |node| runs_on.is_none_or(|its| *its == node.name)).filter_map(|node| node.pods.get(name))
         };
-        for pod in declared.chain(in_mesh(true)).chain(in_mesh(false)) {
-            match pods.iter_mut().find(|known| is_told || known.labels == pod.labels) {
+        let certified = |pod: &Pod| {
+            Vec::from_iter(
+                pod.labels
+                    .iter()
+                    .filter(|(key, _)| key.starts_with(LABEL_PREFIX))
+                    .map(|(key, value)| (key.clone(), value.clone())),
+            )
+        };
+        let certify = |pod: &mut Pod, labels| {
+            pod.labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
+            pod.labels.extend::<Vec<_>>(labels);
+        };
+        // A declared pod has the certified labels of the node that reports it.
+        pods.iter_mut().for_each(|pod| {
+            certify(pod, in_mesh(true).chain(in_mesh(false)).next().map(certified).unwrap_or_default());
+        });
+        let reported = in_mesh(true).chain(in_mesh(false)).map(|pod| (pod, true));
+        for (pod, is_reported) in declared.map(|pod| (pod, false)).chain(reported) {
+            let is_same = |known: &Pod| {
+                if is_told { !is_reported || certified(known) == certified(pod) } else { known.labels == pod.labels }
+            };
+            match pods.iter_mut().find(|known| is_same(known)) {
                 // A host-network pod has only its node's addresses.
                 Some(known) if known.host_network => {}
                 Some(known) => {
                     known.addresses.extend(&pod.addresses);
                     known.node = known.node.take().or_else(|| pod.node.clone());
+                }
+                None if is_told => {
+                    let mut twin = Pod { addresses: pod.addresses.clone(), node: pod.node.clone(), ..pods[0].clone() };
+                    certify(&mut twin, certified(pod));
+                    pods.push(twin);
                 }
                 None => pods.push(pod.clone()),
             }

@@ -27,6 +27,7 @@ mod add_on;
 pub mod api;
 mod bgp;
 mod bypass;
+mod certificates;
 mod cluster_watch;
 mod compat;
 pub mod config;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::openapi::schema;
+use crate::trust::TokenLimits;
 
 /// `POST /v1/tokens`
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,13 +80,16 @@ pub struct TokenOptions {
     /// Whether hosts that join with it are ephemeral. Older daemons ignore this, so check the response.
     #[serde(default)]
     pub ephemeral: bool,
+    /// The certificates of its hosts, in a locked mesh. Older daemons ignore this too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<TokenLimits>,
 }
 
 impl TokenOptions {
     /// Adds the options that [`TokenRequest`] lacks.
     #[must_use]
     pub const fn new(request: TokenRequest, ephemeral: bool) -> Self {
-        Self { request, ephemeral }
+        Self { request, ephemeral, limits: None }
     }
 }
 
@@ -137,13 +141,16 @@ pub struct TokenReport {
     /// Whether hosts that join with it are ephemeral.
     #[serde(default)]
     pub ephemeral: bool,
+    /// The certificates of its hosts, in a locked mesh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<TokenLimits>,
 }
 
 impl TokenReport {
     /// Adds the state that [`TokenInfo`] lacks.
     #[must_use]
     pub const fn new(info: TokenInfo, ephemeral: bool) -> Self {
-        Self { info, ephemeral }
+        Self { info, ephemeral, limits: None }
     }
 }
 

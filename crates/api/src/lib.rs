@@ -33,4 +33,5 @@ pub mod sidecar;
 #[cfg(feature = "listen")]
 pub mod socket;
 pub mod trace;
+pub mod trust;
 pub mod vpc;

@@ -11,6 +11,8 @@ use meshwork_wire::PeerId;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
+use crate::trust::Digest;
+
 /// Equals gossip's member limit.
 const MAX_MEMBERS: usize = 8192;
 
@@ -103,6 +105,16 @@ impl Keyring {
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         self.history[0]
+    }
+
+    /// Covers all but the members, which each node adds to.
+    pub(crate) fn digest(&self) -> Digest {
+        Digest::of(&meshwork_wire::frame::encode(&("keyring v1", &self.history, &self.heads, &self.revoked)))
+    }
+
+    /// Whether merging the two would create a third secret.
+    pub(crate) fn is_concurrent(&self, other: &Self) -> bool {
+        self.is_related(other) && !self.includes(other) && !other.includes(self)
     }
 
     pub(crate) fn key_id(&self) -> KeyId {

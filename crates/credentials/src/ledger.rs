@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use meshwork_api::trust::TokenLimits;
 use meshwork_identity::KeyId;
 use meshwork_wire::frame::{self, FrameError};
 use meshwork_wire::record::{Store, StoreId};
@@ -93,6 +94,9 @@ pub struct Ledger {
     /// Follows the released encoding, and only if it is not empty; see [`Self::to_saved`].
     #[serde(skip)]
     ephemeral: BTreeSet<TokenId>,
+    /// The keys and limits of a locked mesh's tokens. They follow the marks as JSON, again only if there are any.
+    #[serde(skip)]
+    certifying: Vec<(TokenId, [u8; 32], TokenLimits)>,
 }
 
 impl Ledger {
@@ -101,19 +105,40 @@ impl Ledger {
     /// # Errors
     /// It is malformed or longer than `limit`.
     pub fn from_saved(bytes: &[u8], limit: usize) -> Result<Self, FrameError> {
-        let with_marks = |_| frame::decode(bytes, limit).map(|(tokens, ephemeral)| Self { tokens, ephemeral });
-        frame::decode(bytes, limit).or_else(with_marks)
+        let with_marks =
+            |_| frame::decode(bytes, limit).map(|(tokens, ephemeral)| Self { tokens, ephemeral, ..Self::default() });
+        let with_limits = |_| {
+            let (tokens, ephemeral, json): (_, _, String) = frame::decode(bytes, limit)?;
+            let certifying = serde_json::from_str(&json).map_err(|_| FrameError::Malformed("invalid token limits"))?;
+            Ok(Self { tokens, ephemeral, certifying })
+        };
+        frame::decode(bytes, limit).or_else(with_marks).or_else(with_limits)
     }
 
     /// The content of the ledger's file. A release without ephemeral tokens can read it only if it has none.
     #[must_use]
     pub fn to_saved(&self) -> Vec<u8> {
+        if !self.certifying.is_empty() {
+            let json = serde_json::to_string(&self.certifying).expect("limits are valid JSON");
+            return frame::encode(&(&self.tokens, &self.ephemeral, json));
+        }
         if self.ephemeral.is_empty() { frame::encode(self) } else { frame::encode(&(&self.tokens, &self.ephemeral)) }
     }
 
     /// Makes an issued token one for ephemeral nodes.
     pub fn mark_ephemeral(&mut self, id: TokenId) {
         self.ephemeral.insert(id);
+    }
+
+    /// Makes an issued token one that gives certificates to those who prove `key`.
+    pub fn set_limits(&mut self, id: TokenId, key: [u8; 32], limits: TokenLimits) {
+        self.certifying.push((id, key, limits));
+    }
+
+    /// The arguments of [`Self::set_limits`].
+    #[must_use]
+    pub fn limits(&self, id: TokenId) -> Option<(&[u8; 32], &TokenLimits)> {
+        self.certifying.iter().find(|it| it.0 == id).map(|(_, key, limits)| (key, limits))
     }
 
     /// The tokens for ephemeral nodes: the entries for [`EphemeralTokens`].
@@ -129,6 +154,7 @@ impl Ledger {
     pub fn issue(&mut self, now_s: u64, id: TokenId, record: TokenRecord) -> Result<(), LedgerError> {
         self.tokens.retain(|entry| now_s < entry.record.expires_s && entry.record.key_id == record.key_id);
         self.ephemeral.retain(|id| self.tokens.iter().any(|entry| entry.id == *id));
+        self.certifying.retain(|(id, ..)| self.tokens.iter().any(|entry| entry.id == *id));
         if self.tokens.len() >= MAX_TOKENS {
             return Err(LedgerError::Full);
         }
@@ -167,6 +193,7 @@ impl Ledger {
         let index = self.tokens.iter().position(|entry| entry.id == id).ok_or(LedgerError::Unknown)?;
         self.tokens.remove(index);
         self.ephemeral.remove(&id);
+        self.certifying.retain(|it| it.0 != id);
         Ok(())
     }
 

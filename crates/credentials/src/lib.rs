@@ -1,4 +1,4 @@
-//! Join tokens, secret rotation and node revocation. `docs/design/credentials.md` has the design and the threat model.
+//! Join tokens, secret rotation, certificates and node revocation. `docs/design/credentials.md` has the design and the threat model.
 //!
 //! The logic is sans-I/O: time and random bytes are arguments. Only [`redeem`] runs a process.
 
@@ -11,3 +11,4 @@ pub mod message;
 pub mod redeem;
 pub mod status;
 pub mod token;
+pub mod trust;

@@ -43,6 +43,9 @@ pub enum RedeemError {
 pub const VARIABLES: [&str; 6] =
     ["MESHD_TCP_FALLBACK", "MESHD_TCP_PROXY", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"];
 
+/// Names the state directory whose identity a token of a locked mesh certifies. Such a token is refused without it.
+pub const STATE_VARIABLE: &str = "MESHWORK_JOIN_STATE_DIR";
+
 /// Exchanges a token for a grant. Blocks for up to about 20 s. `variables` are added to this process's environment for the exchange.
 ///
 /// # Errors

@@ -65,6 +65,8 @@ pub struct Token {
     id: TokenId,
     issuer: PeerId,
     key: Zeroizing<[u8; 32]>,
+    /// In a locked mesh, a random key that only the issuer has. Empty otherwise.
+    issuer_key: Zeroizing<Vec<u8>>,
     addresses: Vec<String>,
 }
 
@@ -80,7 +82,24 @@ impl Token {
     /// # Errors
     /// [`TokenError::Addresses`].
     pub fn new(secret: &Secret, issuer: PeerId, id: TokenId, addresses: Vec<String>) -> Result<Self, TokenError> {
-        Self { id, issuer, key: derive_key(secret, issuer, id), addresses }.check_addresses()
+        Self { id, issuer, key: derive_key(secret, issuer, id), issuer_key: Zeroizing::default(), addresses }
+            .check_addresses()
+    }
+
+    /// Makes this a token of a locked mesh.
+    #[must_use]
+    pub fn with_issuer_key(self, key: &[u8; 32]) -> Self {
+        Self { issuer_key: Zeroizing::new(key.to_vec()), ..self }
+    }
+
+    /// Whether the token is for a locked mesh, and so gives a certificate.
+    #[must_use]
+    pub fn certifies(&self) -> bool {
+        !self.issuer_key.is_empty()
+    }
+
+    pub(crate) fn issuer_key(&self) -> Option<&[u8]> {
+        self.certifies().then_some(&self.issuer_key)
     }
 
     /// Puts `given` before the token's own addresses. If there are too many, the last private ones give way first.
@@ -124,9 +143,12 @@ impl Token {
         let decode = |bytes: &[u8]| {
             let (id, rest) = bytes.split_first_chunk()?;
             let (issuer, rest) = rest.split_first_chunk()?;
-            let (key, checksum) = rest.split_first_chunk()?;
+            let (key, rest) = rest.split_first_chunk()?;
+            let (issuer_key, checksum) = rest.split_at_checked(32).unwrap_or((&[], rest));
+            let issuer_key = Zeroizing::new(issuer_key.to_vec());
             let addresses = parts.take(MAX_MEMBERS + 1).map(str::to_owned).collect();
-            let token = Self { id: TokenId(*id), issuer: PeerId(*issuer), key: Zeroizing::new(*key), addresses };
+            let token =
+                Self { id: TokenId(*id), issuer: PeerId(*issuer), key: Zeroizing::new(*key), issuer_key, addresses };
             (token.checksum() == checksum).then_some(token)
         };
         bytes.ok().as_deref().map(Vec::as_slice).and_then(decode).ok_or(TokenError::Damaged)?.check_addresses()
@@ -135,7 +157,9 @@ impl Token {
     /// The text, which contains the key.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
-        let bytes = Zeroizing::new([&self.id.0[..], &self.issuer.0, &self.key[..], &self.checksum()].concat());
+        let bytes = Zeroizing::new(
+            [&self.id.0[..], &self.issuer.0, &self.key[..], &self.issuer_key, &self.checksum()].concat(),
+        );
         let encoded = Zeroizing::new(BASE32_NOPAD.encode(&bytes));
         Zeroizing::new([PREFIX, &encoded, "+", &self.addresses.join("+")].concat())
     }
@@ -143,7 +167,9 @@ impl Token {
     /// Detects copying mistakes. It does not authenticate.
     fn checksum(&self) -> [u8; 4] {
         let mut hash = Context::new(&SHA256);
-        for part in [&self.id.0[..], &self.issuer.0, &self.key[..], self.addresses.join("+").as_bytes()] {
+        for part in
+            [&self.id.0[..], &self.issuer.0, &self.key[..], &self.issuer_key, self.addresses.join("+").as_bytes()]
+        {
             hash.update(part);
         }
         *hash.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes")

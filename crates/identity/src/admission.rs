@@ -47,7 +47,7 @@ pub struct Admitted {
 pub enum Refused {
     /// No shared secret, or an invalid proof.
     #[error(
-        "mesh secret mismatch: compare the mesh secrets of both hosts (`--secret-file`, or `secret` in the state directory)"
+        "mesh secret mismatch: compare the mesh secrets of both hosts (`--secret-file`, or `secret` in the state directory); a locked mesh also refuses hosts without a certificate"
     )]
     WrongSecret,
     /// The secret belongs to a revoked cluster.

@@ -3,9 +3,13 @@
 //! A forgotten member keeps an empty row, which rejects its state from neighbours that have not forgotten it yet. The
 //! row accepts state again once the member is reachable. The oldest such rows are reused for new members.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use meshwork_wire::PeerId;
 
 use crate::gossip::Gossip;
+use crate::limits::MAX_MEMBERS;
 use crate::membership::{Members, SELF};
 use crate::store::block::Block;
 
@@ -13,6 +17,11 @@ use crate::store::block::Block;
 const MAX_FORGOTTEN: usize = 1024;
 
 impl Gossip {
+    /// Reserves half of the member table for these origins, so that invented identities cannot keep them out.
+    pub fn reserve_for(&mut self, origins: Option<Arc<BTreeSet<PeerId>>>) {
+        self.members.reserved_for = origins;
+    }
+
     /// Discards an unreachable member and reports its stores as changed. Returns whether it did.
     ///
     /// Every node must do so at about the same time, because digests differ until then.
@@ -40,8 +49,15 @@ impl Members {
         self.forgotten.push_back(number);
     }
 
+    /// Whether an origin's state is neither fetched nor stored.
+    pub(crate) fn ignores(&self, peer: PeerId) -> bool {
+        let is_reserved =
+            self.held >= MAX_MEMBERS / 2 && self.reserved_for.as_ref().is_some_and(|it| !it.contains(&peer));
+        is_reserved && self.find(peer).is_none() || self.is_forgotten(peer)
+    }
+
     /// Whether a member is forgotten and still unreachable.
-    pub(crate) fn is_forgotten(&self, peer: PeerId) -> bool {
+    fn is_forgotten(&self, peer: PeerId) -> bool {
         let is_empty = |number| self.get(number).is_some_and(|known| known.health.is_none());
         self.find(peer).is_some_and(|number| number != SELF && is_empty(number) && !self.is_reachable(number))
     }
@@ -57,7 +73,6 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::time::{Duration, Instant};
 
     use meshwork_identity::Identity;
@@ -110,6 +125,18 @@ mod tests {
         meet(&mut hub, &mut lagging, &mut now);
         assert_eq!((hub.member(worker.id), hub.latest(worker.id)), (None, None));
         assert_eq!(meet(&mut hub, &mut worker, &mut now), Some(MemberState::Alive));
+    }
+
+    #[test]
+    fn half_of_the_table_is_reserved_for_the_listed_origins() {
+        let mut now = Instant::now();
+        let [mut hub, mut relay, mut listed, mut invented] = [1, 2, 3, 4].map(|number| node(number, now));
+        meet(&mut relay, &mut listed, &mut now);
+        meet(&mut relay, &mut invented, &mut now);
+        hub.members.held = MAX_MEMBERS / 2;
+        hub.reserve_for(Some(Arc::new([listed.id].into())));
+        meet(&mut hub, &mut relay, &mut now);
+        assert_eq!([listed.id, invented.id].map(|peer| hub.latest(peer).is_some()), [true, false]);
     }
 
     #[test]

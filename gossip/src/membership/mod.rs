@@ -6,7 +6,7 @@
 mod forget;
 mod reachability;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,6 +75,8 @@ pub(crate) struct Members {
     suspects: BTreeMap<u32, Instant>,
     /// The rows of forgotten members, oldest first.
     forgotten: VecDeque<u32>,
+    /// If set, only these origins are added once the table is half full.
+    reserved_for: Option<Arc<BTreeSet<PeerId>>>,
 }
 
 impl Leaves for Vec<MemberEntry> {
@@ -98,6 +100,7 @@ impl Members {
             alive: 0,
             suspects: BTreeMap::new(),
             forgotten: VecDeque::new(),
+            reserved_for: None,
         };
         members.add(own, None, None);
         if let Some(own) = members.list.first_mut() {

@@ -100,7 +100,7 @@ impl Gossip {
         if self.members.is_full() {
             return Err(ReceiveError::TooManyMembers(origin));
         }
-        Ok((sequence == 0 && !self.members.is_forgotten(origin) && self.admits(now, from, origin)).then(Block::default))
+        Ok((sequence == 0 && !self.members.ignores(origin) && self.admits(now, from, origin)).then(Block::default))
     }
 
     /// Installs a newer replica and queues it on all links except those that have it or are `served` by another node.

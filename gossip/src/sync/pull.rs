@@ -55,7 +55,7 @@ impl Gossip {
         let &Summary { origin, short_version, size } = summary;
         self.needs_flush = true;
         let former = self.former.as_ref().filter(|_| origin == self.id);
-        if former.is_some_and(|former| former.short_version() >= short_version) || self.members.is_forgotten(origin) {
+        if former.is_some_and(|former| former.short_version() >= short_version) || self.members.ignores(origin) {
             return;
         }
         let Some(link) = self.links.get_mut(&from) else { return };

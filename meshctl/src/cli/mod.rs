@@ -148,6 +148,8 @@ pub(crate) enum Command {
     /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(crate::token::TokenCommand),
+    /// Lock the mesh with certificates, and manage them
+    Trust(crate::trust::TrustArguments),
     /// Serve a live, read-only page of the mesh on loopback
     ///
     /// Prints the page's address, which contains an access token, and runs until interrupted. To view it from another
@@ -222,6 +224,7 @@ pub(crate) enum Command {
     /// Show the client and daemon versions
     Version,
     /// Print a shell completion script
+    #[command(hide = true)]
     Completion {
         /// Target shell
         shell: Shell,

@@ -21,7 +21,8 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use ipnet::IpNet;
 use meshwork_api::client::Client;
-use meshwork_api::model::{Lease, Leases, Peer, PeerState, Peers, VersionInfo};
+use meshwork_api::model::{Lease, Leases, Peer, PeerState, Peers, Status, VersionInfo};
+use meshwork_api::trust::TrustReport;
 use meshwork_attach::SANDBOX_PREFIX;
 use meshwork_identity::{Invitation, Secret};
 
@@ -46,6 +47,9 @@ pub(crate) struct JoinArguments {
     /// File that contains the mesh secret, such as a copy of another host's /var/lib/meshwork/secret
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Name of this node [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
     /// Cluster that this host belongs to [default: default]
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
@@ -132,6 +136,10 @@ fn prepare(paths: &InstallPaths, arguments: &JoinArguments) -> anyhow::Result<()
             config.display()
         );
     }
+    // The certificates of a mesh that this host has left would make it refuse the new one.
+    if !paths.secret().exists() {
+        paths::remove(&paths.registry())?;
+    }
     match credential::find(arguments)? {
         Some(_) if arguments.secret_file.is_some() => {
             bail!("a join token or an invitation cannot be combined with --secret-file")
@@ -173,6 +181,9 @@ fn write_config(paths: &InstallPaths, arguments: &JoinArguments, more: &str) -> 
     }
     if !arguments.no_dns {
         text.push_str("dns-host = true\n");
+    }
+    if let Some(name) = &arguments.name {
+        text.push_str(&format!("nickname = {}\n", quoted(name)?));
     }
     if let Some(cluster) = &arguments.cluster {
         text.push_str(&format!("cluster = {}\n", quoted(cluster)?));
@@ -258,6 +269,7 @@ fn purge(global: &Global) -> anyhow::Result<()> {
 fn detach_and_drain(global: &Global, client: &Client, force: bool) -> anyhow::Result<bool> {
     let (leases, peers) =
         (client.get::<Leases>("/v1/pods")?.leases, own_mesh(client, client.get::<Peers>("/v1/peers")?.peers));
+    let has_own_range = has_own_range(client, &leases);
     if let Some(obstacle) = obstacle(&leases, &peers).filter(|_| !force) {
         bail!("nothing was detached, because {obstacle}, or use --force");
     }
@@ -269,7 +281,16 @@ fn detach_and_drain(global: &Global, client: &Client, force: bool) -> anyhow::Re
         Err(error) if force => eprintln!("meshctl: {}", sanitize(&format!("{error:#}"))),
         Err(error) => return Err(error),
     }
-    drain::drain(global, client)
+    if has_own_range { Ok(true) } else { drain::drain(global, client) }
+}
+
+/// Whether this is an edge host, whose addresses no other node could take, and which has only manual attachments.
+fn has_own_range(client: &Client, leases: &[Lease]) -> bool {
+    let is_edge = || {
+        let (report, status) = (client.get::<TrustReport>("/v1/trust").ok()?, client.get::<Status>("/v1/status").ok()?);
+        Some(IpNet::V4(report.edge_range?).contains(status.ipam.range.first()?))
+    };
+    leases.iter().all(|lease| lease.sandbox.starts_with(SANDBOX_PREFIX)) && is_edge() == Some(true)
 }
 
 /// Why the drain would fail even after removing all manual attachments.
@@ -313,6 +334,7 @@ mod tests {
         JoinArguments {
             address,
             token_file: None,
+            name: None,
             secret_file: secret.map(Path::to_owned),
             cluster: Some("east\"1".to_owned()),
             ipam_range: vec![],

@@ -32,6 +32,15 @@ impl InstallPaths {
         self.0.join("etc/meshwork/meshd.env")
     }
 
+    pub(super) fn state(&self) -> PathBuf {
+        self.0.join("var/lib/meshwork")
+    }
+
+    /// The root and certificates of a locked mesh.
+    pub(super) fn registry(&self) -> PathBuf {
+        self.state().join(meshwork_credentials::trust::REGISTRY_FILE)
+    }
+
     /// The daemon's default secret file.
     pub(super) fn secret(&self) -> PathBuf {
         self.0.join("var/lib/meshwork/secret")

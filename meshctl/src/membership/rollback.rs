@@ -41,6 +41,7 @@ impl Snapshot {
         }
         if !self.had_secret {
             results.push(paths::remove(&paths.secret()));
+            results.push(paths::remove(&paths.registry()));
             results.extend((0..MAX_CLUSTER_SECRETS).map(|number| paths::remove(&paths.cluster_secret(number))));
         }
         for error in results.into_iter().filter_map(Result::err) {

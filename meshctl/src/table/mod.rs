@@ -21,6 +21,7 @@ mod services;
 mod status;
 mod tokens;
 mod trace;
+mod trust;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,6 +45,7 @@ pub(crate) use services::services;
 pub(crate) use status::status;
 pub(crate) use tokens::tokens;
 pub(crate) use trace::trace;
+pub(crate) use trust::trust;
 
 use crate::style;
 use crate::units::sanitize;

@@ -6,6 +6,7 @@ use meshwork_api::docker::{DockerNetwork, DockerStatus};
 use meshwork_api::model::{
     EncryptionTest, EncryptionTestResult, FlowCacheSummary, PeerName, Status, StatusReport, TcpFallback,
 };
+use meshwork_api::trust::TrustMode;
 use meshwork_api::vpc::VpcRoutes;
 use serde::Serialize;
 
@@ -89,6 +90,7 @@ fn router(text: &mut Lines, report: &StatusReport, width: Width) {
     text.lines("Exposed", unless_default(response.exposed, false).map(|is_on| if is_on { "yes" } else { "no" }));
     text.line("MTU", response.mtu.to_string());
     text.lines("Workers", report.datapath_workers.map(|workers| workers.to_string()));
+    text.lines("Trust", (report.trust != TrustMode::Open).then(|| variant_name(&report.trust)));
     text.lines("FlowCache", report.flow_cache.as_ref().map(flow_cache));
     text.line("Targets", counted(response.targets.len(), &list(&response.targets)));
     text.line("Connections", states(&response.connections));

@@ -3,7 +3,9 @@
 use meshwork_api::credentials::{TokenList, TokenReport};
 
 use super::{Width, columns, peer};
+use crate::token::describe_limits;
 use crate::units::age;
+use crate::units::sanitize;
 
 pub(crate) fn tokens(tokens: &TokenList, width: Width) -> String {
     let rows = tokens.tokens.iter().map(|TokenReport { info: token, ephemeral, .. }| {
@@ -17,5 +19,10 @@ pub(crate) fn tokens(tokens: &TokenList, width: Width) -> String {
             if *ephemeral { "ephemeral" } else { "permanent" }.to_owned(),
         ]
     });
+    let limits = tokens
+        .tokens
+        .iter()
+        .filter_map(|it| Some(format!("{} certifies {}", it.info.id, describe_limits(it.limits.as_ref()?))));
     columns(["ID", "ISSUER", "EXPIRES IN", "USES", "CLUSTER", "SECRET", "NODES"], rows)
+        + &String::from_iter(limits.map(|line| sanitize(&line) + "\n"))
 }

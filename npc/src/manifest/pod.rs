@@ -1,5 +1,7 @@
 //! The fields of pods and nodes that policies depend on. Other fields are not validated.
 
+use meshwork_api::trust::LABEL_PREFIX;
+
 use std::net::IpAddr;
 
 use super::field::{Field, Result};
@@ -8,12 +10,14 @@ use crate::policy::Protocol;
 use crate::world::{NamedPort, Node, Pod};
 
 /// Reads a pod; `None` if it has terminated, because its addresses may have been reused.
-pub(super) fn read(labels: Labels, object: &Field<'_>) -> Result<Option<Pod>> {
+pub(super) fn read(mut labels: Labels, object: &Field<'_>) -> Result<Option<Pod>> {
     let (spec, status) = (object.get("spec"), object.get("status"));
     spec.keys().and(status.keys()).map(drop)?;
     if ["Succeeded", "Failed"].contains(&status.get("phase").string()?) {
         return Ok(None);
     }
+    // Only the daemon knows which labels a certificate gives.
+    labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
     let mut ports = spec.get("containers").list(named_ports)?;
     // Only sidecars among the init containers keep running.
     let of_sidecar = |container: &Field<'_>| {

@@ -3,6 +3,9 @@
 //! Node `h1` runs the daemon's gossip, trust, allocator and the components that read them. The event loop needs a kernel, so
 //! [`World::settle`] connects them instead.
 
+#[path = "certified_tests.rs"]
+mod certified;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -169,6 +172,7 @@ impl World {
 
     /// Arbitrary credentials or ranges get a peer refused, so most rounds keep them.
     fn attack(&mut self, values: &mut Arbitrary, round: usize, (record, affiliation): &Credentials) {
+        let is_locked = self.net.mesh.trust().enforces();
         let (now, gossip) = (self.net.now, self.net.peer(id(5)).gossip_mut());
         for_each_store(&mut Attacker { now, gossip, values });
         // The table cannot keep a peer from making a dead one seem reachable.
@@ -176,7 +180,10 @@ impl World {
             gossip.remove::<Links>(now, &offline);
         }
         if round % 4 != 3 {
-            let arbitrary = PeerRecord { cluster: record.cluster.clone(), ..values.value() };
+            let mut arbitrary = PeerRecord { cluster: record.cluster.clone(), ..values.value() };
+            if is_locked && round != 1 {
+                arbitrary.nickname.clone_from(&record.nickname);
+            }
             let ranges = match round {
                 2 => arbitrary.ranges,
                 6 | 10 | 14 => Ranges { v4: RANGE_C.parse().unwrap(), ..record.ranges },
@@ -197,6 +204,10 @@ impl World {
 
     /// The names of the aspects that an attack changes at any time.
     fn changes_by_attack(&mut self, seed: u64) -> BTreeSet<&'static str> {
+        self.attack_and_compare(seed, Self::outside_b)
+    }
+
+    fn attack_and_compare(&mut self, seed: u64, aspects: fn(&Self) -> Aspects) -> BTreeSet<&'static str> {
         let prefixes = [
             "10.32.0.0/12",
             "10.32.0.1/32",
@@ -212,14 +223,14 @@ impl World {
             state: seed,
             ids: [1, 2, 3, 4, 6, 5, 5, 5, 5, 5].map(id).to_vec(),
             prefixes: prefixes.map(|prefix| prefix.parse().unwrap()).to_vec(),
-            names: vec!["db", "h2", "h2.node", "a", "default", ""],
+            names: vec!["db", "h2", "h2.node", "a", "default", "", "shop", "db.shop", "certified.meshwork/site"],
         };
         let own = self.net.peer(id(5)).gossip();
         let credentials = (own.get::<Peers>(id(5), &()).unwrap(), own.get::<Affiliations>(id(5), &()).unwrap());
-        let (before, mut changed) = (self.outside_b(), BTreeSet::new());
+        let (before, mut changed) = (aspects(self), BTreeSet::new());
         for round in 0..17 {
             self.attack(&mut values, round, &credentials);
-            changed.extend(differences(&before, &self.outside_b()));
+            changed.extend(differences(&before, &aspects(self)));
         }
         changed
     }
@@ -292,7 +303,13 @@ impl World {
                     .to_string(),
             ),
             ("range bindings", gossip.entries::<BoundRanges>().count().to_string()),
-            ("methods", METHODS[1..].iter().any(|(_, callers)| gossip.grants(id(5), *callers)).to_string()),
+            (
+                "methods",
+                METHODS[2..]
+                    .iter()
+                    .any(|(_, callers, privilege)| gossip.allows(id(5), *callers, *privilege))
+                    .to_string(),
+            ),
         ])
     }
 

@@ -32,6 +32,7 @@ mod subnet_routes;
 mod takeover;
 mod tokens;
 mod trace;
+mod trust;
 
 pub use crate::compat::api::*;
 pub use crate::support::listener::ListenerState;

@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use super::{connectivity, flows, netcheck, tokens};
-use crate::credentials::{FetchConnection, RedeemToken, RevokeToken};
+use crate::credentials::{CertifyJoiner, FetchConnection, ReadLimits, RedeemToken, RevokeToken};
 use crate::rpc::{Call, Method, Outcome, Refusal};
 
 /// Runs until the event loop ends. The number of concurrent calls is bounded by [`crate::rpc::Rpc`].
@@ -30,6 +30,8 @@ async fn dispatch(context: Context, call: Call) -> Outcome {
         flows::ReadMap::NAME => call.serve::<flows::ReadMap, _>(|_, _| flows::serve_map(context)).await,
         FetchConnection::NAME => super::connections::serve_fetch(context, call).await,
         RedeemToken::NAME => tokens::serve_redeem(context, call).await,
+        CertifyJoiner::NAME => tokens::serve_certify(context, call).await,
+        ReadLimits::NAME => tokens::serve_limits(context, call).await,
         RevokeToken::NAME => tokens::serve_revoke(context, call).await,
         _ => Err(Refusal::UnknownMethod),
     }

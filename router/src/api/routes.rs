@@ -61,6 +61,13 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/clusters/inspect", post(super::connections::inspect))
         .route("/v1/clusters/connect", post(super::connections::connect))
         .route("/v1/clusters/disconnect", post(super::connections::disconnect))
+        .route("/v1/trust", get(super::trust::status))
+        .route("/v1/trust/change", post(super::trust::change))
+        .route("/v1/trust/documents", post(super::trust::submit))
+        .route("/v1/trust/chain", post(super::trust::chain))
+        .route("/v1/trust/request", post(super::trust::request))
+        .route("/v1/trust/accept", post(super::trust::accept))
+        .route("/v1/trust/reset", post(super::trust::reset))
         .route("/v1/tokens", get(tokens::list).post(tokens::create))
         .route("/v1/tokens/revoke", post(tokens::revoke))
         .route("/v1/secret", get(rotation::status))
@@ -116,6 +123,7 @@ pub(super) fn router(context: Context) -> Router {
         .route("/v1/policy/labels", get(policy::labels))
         .fallback(unknown)
         .method_not_allowed_fallback(wrong_method)
+        .layer(axum::middleware::from_fn_with_state(context.clone(), super::trust::require_privilege))
         .layer(axum::extract::DefaultBodyLimit::max(BODY_LIMIT))
         .with_state(context)
 }
@@ -138,6 +146,9 @@ async fn remove_peer(State(services): State<Services>, Body(request): Body<Remov
     let Removal { peer, force, patience_s } = request;
     let timeout = timeout(patience_s)?;
     let peer = services.node.removal_target(peer, force).await??;
+    if !services.node.may_remove(peer.id).await? {
+        return Err(super::trust::forbidden("removes only the peers of its own range"));
+    }
     let peers = services.node.peers().await?.peers;
     let already_removed = peers.iter().any(|known| known.id == peer.id && known.state == PeerState::Removed);
     // Repeated nevertheless, because the first remover may have left blocks behind.

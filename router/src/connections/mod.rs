@@ -15,8 +15,8 @@ use meshwork_wire::PeerId;
 use tokio::sync::{Notify, watch};
 
 use crate::config::{Resolved, Target};
-use crate::membership::Mesh;
-use crate::membership::connected::{Announcement, Announcements, Connected, SideId};
+use crate::membership::connected::{Announcement, Announcements, SideId};
+use crate::membership::{Mesh, Privilege};
 use crate::peering::manager::Peering;
 
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,10 +70,9 @@ impl Connections {
 
     /// Call it only if the node is otherwise ready. Pods that start earlier would not reach the other meshes.
     pub(crate) fn are_fetched(&self, now: Instant, mesh: &Mesh) -> bool {
-        let Connected { active, removed, .. } = mesh.connected();
-        let is_known = |id: &SideId| removed.contains_key(id) || active.iter().any(|(known, _)| known == id);
+        let is_known = |id: &SideId| mesh.connected().knows(*id);
         let is_complete =
-            || announcements(mesh).iter().all(|(_, is_alive, it)| !is_alive || it.active.keys().all(is_known));
+            || all_announcements(mesh).iter().all(|(_, is_alive, it)| !is_alive || it.active.keys().all(is_known));
         let deadline = self.fetch_deadline.get().unwrap_or(now + FETCH_TIMEOUT);
         let is_done = now >= deadline || is_complete();
         self.fetch_deadline.set(Some(if is_done { deadline.min(now) } else { deadline }));
@@ -87,11 +86,19 @@ impl Connections {
     /// Dials all addresses of a mesh while it is unreachable. After that it keeps only those that led there, because most of
     /// the others are private addresses that never will.
     pub(crate) fn review(&mut self, now: Instant, mesh: &Mesh, peering: &mut Peering) {
-        if now < self.review_at || !mesh.connected().was_ever_used() {
+        if now < self.review_at
+            || !mesh.connected().was_ever_used() && mesh.edge_ranges().is_empty() && self.ranges.borrow().is_empty()
+        {
             return;
         }
         self.review_at = now + REVIEW_INTERVAL;
-        self.ranges.send_replace(mesh.connected().terms().flat_map(|terms| terms.routed_ranges()).collect());
+        self.ranges.send_replace(
+            mesh.connected()
+                .terms()
+                .flat_map(|terms| terms.routed_ranges())
+                .chain(mesh.edge_ranges().iter().copied())
+                .collect(),
+        );
         let mut wanted = BTreeSet::new();
         for (id, terms) in &mesh.connected().active {
             let is_unreachable = mesh.reachable_through(*id).next().is_none();
@@ -109,9 +116,37 @@ impl Connections {
 }
 
 /// What the live nodes of this mesh announce, and what the others did when they were last seen.
-pub(crate) fn announcements(mesh: &Mesh) -> Vec<(PeerId, bool, Announcement)> {
+fn all_announcements(mesh: &Mesh) -> Vec<(PeerId, bool, Announcement)> {
     let of = |peer| Some((peer, mesh.is_alive(peer), mesh.gossip().get::<Announcements>(peer, &())?));
     mesh.ring_peers().filter_map(of).collect()
+}
+
+/// The announcements that this node follows.
+pub(crate) fn announcements(mesh: &Mesh) -> Vec<(PeerId, bool, Announcement)> {
+    let mut all = all_announcements(mesh);
+    all.retain(|(peer, ..)| mesh.gossip().has_privilege(*peer, Privilege::Administrator));
+    all
+}
+
+/// A node that joins a locked mesh can get its connections only from an administrator.
+fn unconfirmed(mesh: &Mesh) -> Option<Fault> {
+    let is_source = |peer| mesh.trust().registry().is_administrator(peer);
+    if !mesh.trust().enforces()
+        || is_source(mesh.me())
+        || mesh.ring_peers().any(|peer| is_source(peer) && mesh.is_alive(peer))
+    {
+        return None;
+    }
+    let (peer, ..) =
+        all_announcements(mesh).into_iter().find(|(.., it)| !it.active.keys().all(|id| mesh.connected().knows(*id)))?;
+    let cause = format!(
+        "{} has a connection to another mesh that no administrator has confirmed to this node",
+        mesh.label(peer)
+    );
+    Some(
+        Fault::new(code::CONNECTION_NOT_APPLIED, cause)
+            .with_remedy("start an administrator node of this cluster, or add one with `meshctl trust admin add`"),
+    )
 }
 
 pub(crate) fn faults(mesh: &Mesh) -> impl Iterator<Item = Fault> {
@@ -122,5 +157,5 @@ pub(crate) fn faults(mesh: &Mesh) -> impl Iterator<Item = Fault> {
             "check that one side reaches the other's UDP port; if that cluster is gone or has disconnected, run `meshctl cluster \
              disconnect {name}`"
         ))
-    })
+    }).chain(unconfirmed(mesh))
 }

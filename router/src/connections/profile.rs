@@ -32,7 +32,17 @@ pub(crate) fn host_networks() -> meshwork_sys::Result<Vec<IpNet>> {
 }
 
 impl Connections {
-    pub(crate) fn profile(&self, mesh: &Mesh, host_networks: Vec<IpNet>) -> Profile {
+    pub(crate) fn profile(&self, mesh: &Mesh, mut host_networks: Vec<IpNet>) -> Profile {
+        host_networks.extend(mesh.trust().registry().root().map(|root| IpNet::V4(root.edge_range)));
+        self.describe(mesh, host_networks)
+    }
+
+    /// The networks that the edge range of a locked mesh must avoid.
+    pub(crate) fn used_networks(&self, mesh: &Mesh, host_networks: Vec<IpNet>) -> Vec<IpNet> {
+        [self.describe(mesh, host_networks).networks, mesh.connected().ranges.clone()].concat()
+    }
+
+    fn describe(&self, mesh: &Mesh, host_networks: Vec<IpNet>) -> Profile {
         let (config, gossip, mut profile) = (mesh.config(), mesh.gossip(), Profile::default());
         let own = || {
             mesh.records()
@@ -96,7 +106,7 @@ fn summarize(mut networks: Vec<IpNet>) -> Vec<IpNet> {
 }
 
 fn connected_clusters(mesh: &Mesh) -> Vec<ConnectedCluster> {
-    let announced = super::announcements(mesh);
+    let announced = super::all_announcements(mesh);
     let described = mesh.connected().active.iter().map(|(id, terms)| {
         let (mut cluster, lagging) = (
             ConnectedCluster::default(),

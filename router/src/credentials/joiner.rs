@@ -4,25 +4,29 @@
 
 use std::env;
 use std::io::{self, Read as _, Write as _};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use meshwork_credentials::address::{remedy_for_silence, usable_beside};
-use meshwork_credentials::grant::{Grant, MAX_GRANT_BYTES, Tenure};
+use meshwork_credentials::grant::{Grant, JoinSettings, MAX_GRANT_BYTES, Tenure};
 use meshwork_credentials::ledger::Claim;
 use meshwork_credentials::message::{Hello, JoinReply, MAX_HELLO};
+use meshwork_credentials::redeem::STATE_VARIABLE;
 use meshwork_credentials::token::{MAX_TOKEN_BYTES, Token};
+use meshwork_credentials::trust::{JoinRequest, REGISTRY_FILE, Registry, Source, Welcome};
 use meshwork_identity::admission::{Dialler, Refused};
 use meshwork_identity::{Identity, Secrets};
+use meshwork_state::NodeState;
 use meshwork_wire::frame;
 use quinn::ConnectionError;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
-use super::EXCHANGE_TIMEOUT;
+use super::{EXCHANGE_TIMEOUT, files};
 use crate::config::{Target, TcpSettings, environment_file};
 use crate::fallback::{TcpExchangeDialer, UDP_HEAD_START};
 use crate::peering::control::dialer::TargetKey;
@@ -63,8 +67,34 @@ pub fn redeem_token() -> Result<(), String> {
 }
 
 async fn redeem(token: &Token, claim: Claim) -> Result<Tenure<Grant>, String> {
+    if token.certifies() {
+        return obtain_certificate(token).await;
+    }
     let (json, answered) = present(token, frame::encode(&claim)).await?;
     read_grant(&json, token, &answered)
+}
+
+/// Has this host's identity certified, and stores the root. Only the secrets come from the member that answers.
+async fn obtain_certificate(token: &Token) -> Result<Tenure<Grant>, String> {
+    let directory = PathBuf::from(env::var_os(STATE_VARIABLE).ok_or(
+"the token is for a locked mesh, which hosts join with `meshctl join`; connect a cluster with `meshctl cluster connect`")?);
+    let state = NodeState::open(&directory, &mut crate::support::random::fill).map_err(|error| error.to_string())?;
+    let request = JoinRequest::new(token, &state.identity(), env::var("MESHD_NICKNAME").unwrap_or_default());
+    let request = request.expect("the token is for a locked mesh");
+    let (reply, answered) = present(token, frame::encode(&request)).await?;
+    let forged = || format!("the answer of {answered} is not from the token's issuer; try another member's address");
+    let (json, welcome): (Vec<u8>, _) = frame::decode(&reply, MAX_GRANT_BYTES).map_err(|_| forged())?;
+    let welcome = Welcome::open(&welcome, token.issuer(), &request).map_err(|_| forged())?;
+    let (mut grant, mut registry) =
+        (read_grant(&Zeroizing::new(json), token, &answered)?.into_parts().0, Registry::default());
+    for document in welcome.documents {
+        registry.insert(document, Source::Operator).map_err(|error| error.to_string())?;
+    }
+    files::replace(directory.join(REGISTRY_FILE), Zeroizing::new(registry.to_saved()))
+        .await
+        .map_err(|error| error.to_string())?;
+    grant.settings = JoinSettings { peers: grant.settings.peers, ..welcome.settings };
+    Ok(Tenure::new(grant, welcome.is_ephemeral))
 }
 
 /// Proves the token to any of its members and sends a request. Returns the reply, and the address from which it came.

@@ -1,9 +1,12 @@
 //! Join tokens and secrets: the I/O around [`meshwork_credentials`]. A client of the event loop.
 
+mod certifying;
 mod connections;
 mod files;
+mod introduction;
 mod joiner;
 mod pools;
+mod registry_file;
 mod rotation;
 mod secret_files;
 mod tokens;
@@ -17,10 +20,12 @@ use meshwork_wire::frame;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+pub(crate) use self::certifying::{CertifyJoiner, ReadLimits};
 pub use self::connections::read_connection_input;
 pub(crate) use self::connections::{ConnectionError, FetchConnection};
 pub use self::joiner::redeem_token;
 use self::pools::{Kind, Pools};
+pub(crate) use self::registry_file::RegistryFile;
 pub(crate) use self::rotation::{RotationError, Rotator, Stored, load_keychain};
 pub(crate) use self::tokens::{RedeemToken, RevokeToken, TokenFailure, Tokens};
 use crate::peering::control::{Exchange, ExchangeEvent, LinkError};
@@ -32,12 +37,18 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Credentials {
     rotator: Arc<Rotator>,
     tokens: Tokens,
+    registry: RegistryFile,
 }
 
 impl Credentials {
     /// Starts serving exchanges and following rotations.
     pub(crate) fn start(rotator: Rotator, tokens: Tokens, events: mpsc::Receiver<ExchangeEvent>) -> Arc<Self> {
-        let credentials = Arc::new(Self { rotator: Arc::new(rotator), tokens });
+        let registry = RegistryFile::new(rotator.node.clone(), &rotator.config.state_dir);
+        let credentials = Arc::new(Self { rotator: Arc::new(rotator), tokens, registry });
+        let saver = Arc::clone(&credentials);
+        meshwork_supervisor::spawn("saving of certificates", async move {
+            let _ = saver.registry.follow().await;
+        });
         let rotator = credentials.rotator();
         meshwork_supervisor::spawn("secret rotation", async move {
             let _ = rotator.run().await;
@@ -58,6 +69,10 @@ impl Credentials {
         &self.tokens
     }
 
+    pub(crate) const fn registry(&self) -> &RegistryFile {
+        &self.registry
+    }
+
     /// The newest secrets, the primary first.
     pub(crate) async fn secrets(&self) -> Vec<SharedSecret> {
         self.rotator.newest().await
@@ -70,6 +85,7 @@ impl Credentials {
             let kind = match &event {
                 ExchangeEvent::Inbound(exchange, hello) => match frame::decode(hello, MAX_HELLO) {
                     Ok(Hello::Sync) => Kind::Sync(exchange.channel().theirs.peer_id()),
+                    _ if introduction::is_hello(hello) => Kind::Sync(exchange.channel().theirs.peer_id()),
                     // A malformed request fails at once.
                     Ok(Hello::Join { .. }) | Err(_) => Kind::Join,
                 },
@@ -95,11 +111,15 @@ impl Credentials {
         }
     }
 
-    async fn answer(&self, exchange: Exchange, hello: &[u8]) -> Result<(), LinkError> {
+    async fn answer(&self, mut exchange: Exchange, hello: &[u8]) -> Result<(), LinkError> {
+        if introduction::is_hello(hello) {
+            introduction::answer(&self.rotator.node, &mut exchange).await?;
+            return self.rotator.answer(exchange).await;
+        }
         match frame::decode(hello, MAX_HELLO).map_err(|_| LinkError::Misbehaved("malformed credential request"))? {
             Hello::Join { issuer, id, opening } => {
                 let (secrets, token) = (self.secrets().await, (issuer, id));
-                match tokens::authenticate(exchange, &secrets, token, &opening).await? {
+                match tokens::authenticate(exchange, (&secrets, self.token_secret().await?), token, &opening).await? {
                     (exchange, tokens::Purpose::Join) => self.tokens.serve_join(exchange, secrets, token).await,
                     (exchange, tokens::Purpose::Connect) => self.serve_offer(exchange, token).await,
                 }

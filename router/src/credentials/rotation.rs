@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use meshwork_api::credentials::SharedSecret;
 use meshwork_api::model::{API_VERSION, PeerName};
 use meshwork_api::rotation::{Rotation, RotationOptions, RotationPhase, RotationReport, RotationStarted};
+use meshwork_api::trust::TrustMode;
 use meshwork_credentials::keychain::{Denied, HOLDERS_FILE, KEYRINGS_FILE, Keychain, MAX_KEYRINGS_BYTES, Scope};
-use meshwork_credentials::message::Hello;
+use meshwork_credentials::keyring::Keyring;
 use meshwork_credentials::status::{Phase, Presence, SecretStatus};
+use meshwork_credentials::trust::Registry;
 use meshwork_identity::Secrets;
 use meshwork_identity::admission::Refused;
 use meshwork_state::StateError;
@@ -21,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::connections::{Table, Usable};
-use super::{EXCHANGE_TIMEOUT, files, secret_files};
+use super::{EXCHANGE_TIMEOUT, files, introduction, secret_files};
 use crate::config::Config;
 use crate::membership::connected::is_scope;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
@@ -110,6 +112,8 @@ pub(super) struct State {
     applied: Option<(Secrets, Vec<SecretStatus>, usize)>,
     outdated_files: Vec<String>,
     has_save_failed: bool,
+    /// The last peer whose keyring was logged as unsigned.
+    refused: Option<PeerId>,
 }
 
 impl State {
@@ -151,6 +155,7 @@ impl Rotator {
             applied: None,
             outdated_files: Vec::new(),
             has_save_failed: false,
+            refused: None,
         };
         Self { config, node, dialer, state: Mutex::new(state), holders: Mutex::new(holders) }
     }
@@ -288,12 +293,14 @@ impl Rotator {
     /// Exchanges keyrings on a connection that this node has opened.
     pub(super) async fn synchronize(&self, mut exchange: Exchange) -> Result<(), LinkError> {
         let peer = exchange.channel().theirs.peer_id();
-        let standing = self.state.lock().await.keychain.offer(peer).map(drop);
+        let standing = self.offer(peer).await?.map(drop);
         if standing == Err(Denied::Revoked) {
             return Err(LinkError::Closed("the peer was revoked"));
         }
-        exchange.send(&frame::encode(&Hello::Sync)).await?;
-        let received = self.receive(&mut exchange).await;
+        let received = match introduction::open(&self.node, &mut exchange).await {
+            Ok(()) => self.receive(&mut exchange).await,
+            failure => failure,
+        };
         // A stored peer has proved no secret that this node was given since, but it may still explain the refusal.
         if matches!(received, Err(LinkError::Rejected(Refused::CutOff)))
             && (standing.is_ok() || !self.node.nicknames(vec![peer]).await?.concat().is_empty())
@@ -301,13 +308,13 @@ impl Rotator {
             self.node.revoked_by(peer).await?;
         }
         received?;
-        let keyrings = self.state.lock().await.keychain.offer(peer).unwrap_or_default();
+        let keyrings = self.offer(peer).await?.unwrap_or_default();
         exchange.finish(&Zeroizing::new(frame::encode(&keyrings))).await
     }
 
     /// The other side of [`Self::synchronize`].
     pub(super) async fn answer(&self, mut exchange: Exchange) -> Result<(), LinkError> {
-        let offer = self.state.lock().await.keychain.offer(exchange.channel().theirs.peer_id());
+        let offer = self.offer(exchange.channel().theirs.peer_id()).await?;
         match offer {
             Ok(keyrings) => exchange.send(&Zeroizing::new(frame::encode(&keyrings))).await?,
             Err(denied) => {
@@ -319,11 +326,40 @@ impl Rotator {
         self.receive(&mut exchange).await
     }
 
+    /// The keyrings for a peer. Under enforcement, it also needs a certificate, because any holder of a secret
+    /// can add to its members.
+    async fn offer(&self, peer: PeerId) -> Result<Result<Vec<Keyring>, Denied>, NodeGone> {
+        let read = move |it: &Registry| (it.revoked().contains(&peer), it.mode(), it.claims(peer).is_some());
+        let standing = self.node.registry(read).await?;
+        let keychain = &self.state.lock().await.keychain;
+        Ok(match standing {
+            (true, ..) => Err(Denied::Revoked),
+            (_, TrustMode::Enforce, false) => {
+                let mut keychain = keychain.clone();
+                keychain.retain_members(|cluster, _| cluster.is_some_and(is_scope));
+                keychain.offer(peer)
+            }
+            _ => keychain.offer(peer),
+        })
+    }
+
     async fn receive(&self, exchange: &mut Exchange) -> Result<(), LinkError> {
         let received = Zeroizing::new(exchange.receive(MAX_KEYRINGS_BYTES).await?);
-        let keyrings =
+        let mut keyrings: Vec<Keyring> =
             frame::decode(&received, MAX_KEYRINGS_BYTES).map_err(|_| LinkError::Misbehaved("malformed keyring"))?;
         let mut state = self.state.lock().await;
+        let me = self.dialer.peer_id();
+        let read = move |it: &Registry| {
+            (it.mode(), it.keyrings(), it.is_administrator(me), it.certified().map(|(id, _)| id).collect())
+        };
+        if let (TrustMode::Enforce, signed, merges, certified) = self.node.registry(read).await? {
+            let (count, peer) = (keyrings.len(), exchange.channel().theirs.peer_id());
+            state.keychain.retain_signed(&mut keyrings, &signed, merges, is_scope);
+            state.keychain.correct_members(&mut keyrings, &certified, is_scope);
+            if keyrings.len() < count && state.refused.replace(peer) != Some(peer) {
+                tracing::warn!(%peer, "ignored a secret that no administrator has signed, or that one must merge first");
+            }
+        }
         state.keychain.receive(exchange.channel().theirs.peer_id(), keyrings, &mut random_secret);
         Ok(self.commit(&mut state).await?)
     }
@@ -365,6 +401,10 @@ impl Rotator {
             tracing::error!(%error, "failed to save the rotated secret; it stays in use, and the write will be retried");
         }
         *has_save_failed = failure.is_some();
+        let digests = keychain.digests();
+        if !digests.is_empty() {
+            self.node.change_registry(|signer, mesh| signer.endorse(mesh, digests)).await?;
+        }
         let (secrets, enrollment, statuses) = (keychain.secrets(), keychain.enrollment(), keychain.statuses());
         let summary = Some((secrets.clone(), statuses.clone(), enrollment.revoked.len()));
         if summary != *applied {

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use meshwork_api::credentials::{NewToken, SharedSecret, TokenInfo, TokenOptions, TokenReport, TokenRequest};
+use meshwork_api::trust::TrustMode;
 use meshwork_credentials::grant::{Grant, JoinSettings, Tenure};
 use meshwork_credentials::ledger::{Claim, Ledger, LedgerError, MAX_TTL_S, MAX_USES, TokenRecord};
 use meshwork_credentials::message::{JoinReply, MAX_HELLO};
 use meshwork_credentials::token::{Token, TokenError, TokenId, derive_key};
+use meshwork_credentials::trust::{Registry, TrustError};
 use meshwork_identity::admission::Acceptor;
 use meshwork_identity::{KeyId, Secret, Secrets};
 use meshwork_wire::{PeerId, frame};
@@ -18,7 +20,6 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
-use super::connections::token_secret;
 use super::files;
 use crate::config::Target;
 use crate::membership::tokens::ListedToken;
@@ -32,6 +33,7 @@ const LEDGER_FILE: &str = "tokens";
 /// The most tokens with the most claims.
 const MAX_LEDGER_BYTES: usize = 16 << 20;
 
+const MAX_JOIN_REQUEST: usize = 1024;
 pub(super) const ISSUER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a joiner may take to send its claim, and to close after the reply. An expired token gets this far.
@@ -54,7 +56,7 @@ pub(crate) enum Step {
     Count,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Redemption {
     pub(super) settings: JoinSettings,
     cluster_key_id: Option<KeyId>,
@@ -80,6 +82,8 @@ pub(crate) enum TokenFailure {
     #[error("cannot revoke the token, because only its issuer can ({0}); rotating the secret invalidates all tokens")]
     Issuer(RpcError),
     #[error(transparent)]
+    Trust(#[from] TrustError),
+    #[error(transparent)]
     Storage(#[from] io::Error),
     #[error(transparent)]
     Gone(#[from] NodeGone),
@@ -93,8 +97,8 @@ impl From<TokenError> for TokenFailure {
 
 /// In all methods, `secrets` are this node's newest secrets, the primary first.
 pub(crate) struct Tokens {
-    node: NodeHandle,
-    me: PeerId,
+    pub(super) node: NodeHandle,
+    pub(super) me: PeerId,
     /// The ledger is read for every change, so that a takeover cannot lose a use.
     ledger: Mutex<PathBuf>,
 }
@@ -113,13 +117,24 @@ impl Tokens {
     pub(crate) async fn create(
         &self,
         secrets: &[SharedSecret],
-        TokenOptions { request, ephemeral, .. }: TokenOptions,
+        TokenOptions { request, ephemeral, limits, .. }: TokenOptions,
     ) -> Result<NewToken, TokenFailure> {
         validate(&request).map_err(TokenFailure::Invalid)?;
         let TokenRequest { ttl_s, uses, cluster, addresses } = request;
-        self.node.join_settings(cluster.clone()).await?.map_err(TokenFailure::Invalid)?;
+        let settings = self.node.join_settings(cluster.clone()).await?.map_err(TokenFailure::Invalid)?;
+        let limits = match limits {
+            Some(limits) if ephemeral && limits.prefix_length.is_some() => {
+                return Err(TokenFailure::Invalid("an ephemeral host cannot have its own range, which nobody would reclaim; omit one of the two options".to_owned()));
+            }
+            Some(limits) => Some(self.complete(limits, settings).await?),
+            None => None,
+        };
         let (secret, id) = (primary(secrets), TokenId(crate::support::random::number().to_be_bytes()));
-        let token = Token::new(&secret, self.me, id, addresses)?;
+        let (mut token, mut key) = (Token::new(&secret, self.me, id, addresses)?, [0; 32]);
+        if limits.is_some() {
+            crate::support::random::fill(&mut key);
+            token = token.with_issuer_key(&key);
+        }
         let cluster_key_id =
             secrets.iter().find(|shared| cluster.is_some() && shared.cluster == cluster).and_then(key_id);
         // Rounded up, so that the token lasts at least as long as requested.
@@ -131,13 +146,18 @@ impl Tokens {
             if ephemeral {
                 ledger.mark_ephemeral(id);
             }
+            if let Some(limits) = &limits {
+                ledger.set_limits(id, key, limits.clone());
+            }
             Ok(())
         })
         .await?;
         tracing::info!(%id, ttl_s, ?uses, ephemeral, "created a join token");
         let nickname = self.node.nicknames(vec![self.me]).await?.concat();
         let issuer = meshwork_api::model::PeerName { id: self.me, nickname };
-        Ok(NewToken::new(token.to_text().to_string(), describe((issuer, id, record, ephemeral))))
+        let mut report = describe((issuer, id, record, ephemeral));
+        report.limits = limits;
+        Ok(NewToken::new(token.to_text().to_string(), report))
     }
 
     pub(crate) async fn list(&self, secrets: &[SharedSecret]) -> Result<Vec<TokenReport>, NodeGone> {
@@ -148,7 +168,7 @@ impl Tokens {
             record.key_id == primary && record.cluster_key_id.iter().all(is_current) && now_s < record.expires_s
         });
         tokens.sort_by_key(|(_, id, record, _)| (record.expires_s, *id));
-        Ok(tokens.into_iter().map(describe).collect())
+        self.with_limits(tokens.into_iter().map(|token| (token.1, describe(token)))).await
     }
 
     /// Revokes a token of any issuer.
@@ -172,8 +192,19 @@ impl Tokens {
         Ok(())
     }
 
-    /// The issuer's side of [`RedeemToken`].
+    /// The issuer's side of [`RedeemToken`]. Every member can derive the key that it relies on, so it gives no certificate.
     pub(crate) async fn confirm_use(
+        &self,
+        secrets: &[SharedSecret],
+        request: (TokenId, Claim, Step),
+    ) -> Result<Result<Tenure<Redemption>, String>, TokenFailure> {
+        match self.limits(request.0).await? {
+            Some(_) => Ok(Err("the token is for a locked mesh; use it with `meshctl join`".to_owned())),
+            None => self.redeem(secrets, request).await,
+        }
+    }
+
+    pub(super) async fn redeem(
         &self,
         secrets: &[SharedSecret],
         (id, claim, step): (TokenId, Claim, Step),
@@ -220,22 +251,39 @@ impl Tokens {
         secrets: Vec<SharedSecret>,
         token: (PeerId, TokenId),
     ) -> Result<(), LinkError> {
-        let claim = timeout(JOINER_TIMEOUT, exchange.receive(MAX_HELLO)).await.unwrap_or(Err(LinkError::Slow))?;
-        let claim = frame::decode(&claim, MAX_HELLO);
-        let claim = claim.map_err(|_| LinkError::Misbehaved("malformed claim"))?;
-        // Both calls share it, so that the reply leaves before the exchange times out.
-        let deadline = Instant::now() + ISSUER_TIMEOUT;
-        let ask = |step| self.ask_issuer(token, claim, step, deadline);
-        let reply = match ask(Step::Check).await.map(|redemption| grant(secrets, redemption)) {
-            Ok(granted @ JoinReply::Granted(_)) => ask(Step::Count).await.err().unwrap_or(granted),
-            Ok(refusal) | Err(refusal) => refusal,
+        let request =
+            timeout(JOINER_TIMEOUT, exchange.receive(MAX_JOIN_REQUEST)).await.unwrap_or(Err(LinkError::Slow))?;
+        let reply = match frame::decode(&request, MAX_HELLO) {
+            Ok(_) if self.node.registry(Registry::mode).await? == TrustMode::Enforce => JoinReply::Refused(
+                "the mesh was locked after the token was created; create another with `meshctl token create`"
+                    .to_owned(),
+            ),
+            Ok(claim) => self.relay_claim(secrets, token, claim).await,
+            Err(_) => {
+                let request =
+                    frame::decode(&request, MAX_JOIN_REQUEST).map_err(|_| LinkError::Misbehaved("malformed claim"))?;
+                self.relay_request(secrets, token.0, request).await
+            }
         };
         let reply = Zeroizing::new(frame::encode(&reply));
         timeout(JOINER_TIMEOUT, exchange.finish(&reply)).await.unwrap_or(Err(LinkError::Slow))
     }
 
+    async fn relay_claim(&self, secrets: Vec<SharedSecret>, token: (PeerId, TokenId), claim: Claim) -> JoinReply {
+        // Both calls share it, so that the reply leaves before the exchange times out.
+        let deadline = Instant::now() + ISSUER_TIMEOUT;
+        let ask = |step| self.ask_issuer(token, claim, step, deadline);
+        match ask(Step::Check).await.map(|redemption| grant(secrets, redemption)) {
+            Ok(granted @ JoinReply::Granted(_)) => ask(Step::Count).await.err().unwrap_or(granted),
+            Ok(refusal) | Err(refusal) => refusal,
+        }
+    }
+
     /// Applies a change to the ledger, saves it and publishes the result.
-    async fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> Result<T, LedgerError>) -> Result<T, TokenFailure> {
+    pub(super) async fn change<T>(
+        &self,
+        change: impl FnOnce(&mut Ledger) -> Result<T, LedgerError>,
+    ) -> Result<T, TokenFailure> {
         let guard = self.ledger.lock().await;
         let path = guard.clone();
         let before = tokio::task::spawn_blocking(move || load(&path)).await.map_err(io::Error::other)??;
@@ -259,7 +307,7 @@ pub(super) enum Purpose {
 /// Authenticates the holder of a token by its key.
 pub(super) async fn authenticate(
     mut exchange: Exchange,
-    secrets: &[SharedSecret],
+    (secrets, for_connections): (&[SharedSecret], Secret),
     (issuer, id): (PeerId, TokenId),
     opening: &[u8],
 ) -> Result<(Exchange, Purpose), LinkError> {
@@ -269,7 +317,7 @@ pub(super) async fn authenticate(
         Acceptor::new(&key, exchange.channel())?.receive(opening).map(|(answer, _)| (answer, purpose))
     };
     let secret = primary(secrets);
-    match accept(&secret, Purpose::Join).or_else(|_| accept(&token_secret(&secret), Purpose::Connect)) {
+    match accept(&secret, Purpose::Join).or_else(|_| accept(&for_connections, Purpose::Connect)) {
         Ok((answer, purpose)) => exchange.send(&answer).await.map(|()| (exchange, purpose)),
         Err(refused) => {
             exchange.refuse(&refused).await;
@@ -314,7 +362,7 @@ fn validate_address(text: &str) -> Result<(), String> {
         .ok_or_else(|| format!("invalid address {text:?}; give the name or address at which joiners reach a member"))
 }
 
-fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinReply {
+pub(super) fn grant(secrets: Vec<SharedSecret>, redemption: Tenure<Redemption>) -> JoinReply {
     let (Redemption { settings, cluster_key_id }, is_ephemeral) = redemption.into_parts();
     let is_restricted = cluster_key_id.is_some();
     let is_of_cluster = |shared: &SharedSecret| shared.cluster.is_some() && shared.cluster == settings.cluster;

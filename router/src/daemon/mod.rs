@@ -25,6 +25,7 @@ use std::time::Instant;
 
 use meshwork_api::policy::controller_socket;
 use meshwork_credentials::keychain::Keychain;
+use meshwork_credentials::trust::Registry;
 use meshwork_dns::Dns;
 use meshwork_identity::{Identity, Secrets};
 use meshwork_ipam::{Config as IpamConfig, Init, Ipam, Lease, configure_ranges};
@@ -46,7 +47,7 @@ use self::signals::{Signals, stop_requested};
 use crate::api::{self, Context, ListenerState, Services, StreamSlots};
 use crate::cluster_watch::{self, Consumer};
 use crate::config::{BYTES_PER_MBIT, Config, DiagnosticsSettings, Resolved, RingStart, Settings, Takeover};
-use crate::credentials::{Credentials, Rotator, Stored, Tokens, load_keychain};
+use crate::credentials::{Credentials, RegistryFile, Rotator, Stored, Tokens, load_keychain};
 use crate::datapath::kernel::driver::KernelDriver;
 use crate::datapath::kernel::flow_cache::FlowCache;
 use crate::datapath::kernel::guard;
@@ -145,6 +146,7 @@ struct Opened {
     host: Host,
     keychain: Keychain,
     stored: Stored,
+    registry: Registry,
     ports: Ports,
     signals: Signals,
 }
@@ -174,7 +176,7 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
     if let Some(cause) = settings.tcp.proxy_problem {
         tracing::warn!(cause, "the TCP fallback ignores HTTPS_PROXY");
     }
-    let Opened { host, keychain, stored, mut ports, signals } = open(config).await?;
+    let Opened { host, keychain, stored, registry, mut ports, signals } = open(config).await?;
     let connected = host.connected.clone();
     let (link_sender, link_events) = mpsc::channel(LINK_EVENTS);
     let (address_sender, address_events) = mpsc::unbounded_channel();
@@ -242,7 +244,9 @@ async fn run(settings: &Resolved, log: LogFilter) -> Result<(), StartError> {
             departure::leave(allocator, node).await;
         }
     };
-    let ended = node::event_loop::run(parts, settings, connected, requests, link_events, address_events, stop).await;
+    let ended =
+        node::event_loop::run(parts, settings, (connected, registry), requests, link_events, address_events, stop)
+            .await;
     drop(bgp);
     if let Ok(Ended::Succeeded) = ended {
         // The task ends when the handover is complete.
@@ -371,6 +375,7 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     })?;
     mark_if_new(&state, &config.state_dir)?;
     let stored = Stored::load(config, secrets::create_or_read(config)?)?;
+    let registry = RegistryFile::load(&config.state_dir)?;
     let usable = stored.usable(config);
     let keychain = load_keychain(config, state.identity().peer_id(), &usable.secrets)?;
     let secrets = secrets::apply_revocations(keychain.secrets(), &state)?;
@@ -386,7 +391,7 @@ async fn open(config: &Config) -> Result<Opened, StartError> {
     let run = Run::begin(disk_reserve::retry_if_full(&config.state_dir, || state.next_incarnation())?);
     tracing::info!(peer = %identity.peer_id(), incarnation = %run.incarnation, resumed, "loaded this node's identity");
     let host = Host { state, liveness, resumed, run, identity, secrets, connected: usable.connected };
-    Ok(Opened { host, keychain, stored, ports: Ports { carrier, metrics, api, path }, signals })
+    Ok(Opened { host, keychain, stored, registry, ports: Ports { carrier, metrics, api, path }, signals })
 }
 
 /// Gives a new installation its defaults. Every release writes to the database when it starts, so an unwritten one is new

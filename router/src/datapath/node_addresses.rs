@@ -202,7 +202,8 @@ impl NodeAddresses {
     /// Names the live peers that node encryption does not cover.
     pub(crate) fn fault(&self, mesh: &Mesh) -> Option<Fault> {
         // A peer without a record is still joining.
-        let is_live = |peer: &PeerId| mesh.is_alive(*peer) && mesh.record(*peer).is_some();
+        let is_live =
+            |peer: &PeerId| mesh.is_alive(*peer) && mesh.record(*peer).is_some() && !mesh.trust().is_limited(*peer);
         let mut live = self.uncovered.iter().copied().filter(is_live);
         let names: Vec<String> = live.by_ref().take(MAX_NAMED_PEERS).map(|peer| mesh.label(peer)).collect();
         let others = if live.next().is_some() { " and others" } else { "" };

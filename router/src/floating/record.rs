@@ -85,6 +85,11 @@ pub(super) struct Scope {
 }
 
 impl Entry {
+    /// Whether its pods, if any, are in a permitted namespace. A block's owner keeps reservations for all namespaces.
+    pub(crate) fn is_in(&self, is_permitted: impl Fn(&str) -> bool) -> bool {
+        self.pods.is_empty() || is_permitted(&self.namespace)
+    }
+
     pub(super) fn has_valid_names(&self) -> bool {
         let of_pods = self.pods.iter().flat_map(|pod| [&pod.name, &pod.key.sandbox, &pod.key.interface]);
         let of_scope = self.reserved_for.iter().flat_map(|scope| [&scope.cluster, &scope.namespace]);

@@ -91,6 +91,10 @@ impl Connected {
         !self.active.is_empty() || !self.removed.is_empty()
     }
 
+    pub(crate) fn knows(&self, id: SideId) -> bool {
+        self.removed.contains_key(&id) || self.active.iter().any(|(known, _)| *known == id)
+    }
+
     pub(crate) fn terms(&self) -> impl Iterator<Item = &Terms> {
         self.active.iter().map(|(_, terms)| terms)
     }
@@ -150,14 +154,14 @@ impl Mesh {
 
     /// The pod ranges of other clusters that this node routes.
     pub(crate) fn other_ranges(&self) -> impl Iterator<Item = IpNet> {
-        self.config().other_ranges.iter().chain(&self.connected().ranges).copied()
+        self.config().other_ranges.iter().chain(&self.connected().ranges).chain(self.edge_ranges()).copied()
     }
 
     pub(crate) fn is_overlay(&self, address: std::net::IpAddr) -> bool {
         self.replica.is_overlay(address)
     }
 
-    pub(super) fn is_in_other_mesh(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_in_other_mesh(&self, peer: PeerId) -> bool {
         let stored = self.remembered().get(&peer).map(|known| IpNet::V4(known.range4));
         self.trust().connection_of(peer).is_some()
             || self.is_unrelated(peer)
@@ -179,7 +183,7 @@ impl Mesh {
 
     /// Whether a peer is in gossip only because a connected mesh knows it, or was disconnected. It is no concern of the operator.
     pub(crate) fn is_unrelated(&self, peer: PeerId) -> bool {
-        let is_stranger = self.trust().refusal(peer).is_some_and(|refusal| !refusal.is_misconfigured());
+        let is_stranger = self.trust().refusal(peer).is_some_and(|it| !it.is_misconfigured() && !it.is_uncertified());
         let has_connections = || self.gossip().get::<Announcements>(peer, &()).is_some_and(|it| !it.is_empty());
         let is_expected = || {
             let range =

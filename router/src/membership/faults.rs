@@ -25,6 +25,8 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
     let mut faults = Vec::from_iter(mesh.range_refusal().into_iter().chain(pods_in_service_range(mesh)));
     // A connection's plan has avoided these conflicts, with aliases where necessary.
     let own_mesh = mesh.reachable().filter(|(peer, _)| mesh.trust().connection_of(*peer).is_none());
+    // A limited node must not make others unhealthy. It reports its own conflicts.
+    let own_mesh = own_mesh.filter(|(peer, _)| !mesh.trust().is_limited(*peer));
     let conflicts = own_mesh.filter_map(|(peer, record)| range_conflict(mesh, host, peer, record));
     faults.extend(conflicts.take(MAX_CONFLICTS));
     faults.extend(target_in_pod_range(mesh));
@@ -42,7 +44,9 @@ pub(crate) fn all(now: Instant, mesh: &Mesh, host: &[IpAddr]) -> Vec<Fault> {
     }
     faults.extend(own_revocation(mesh));
     faults.extend(duplicate_cluster_name(mesh));
-    for (peer, refusal) in mesh.trust().refusals().filter(|(_, refusal)| refusal.is_misconfigured()) {
+    for (peer, refusal) in
+        mesh.trust().refusals().filter(|(peer, it)| it.is_misconfigured() && !mesh.trust().is_limited(**peer))
+    {
         let cause = format!("{} is refused: {}", label(*peer, &refusal.nickname), refusal.reason());
         faults.push(Fault::from_error(code::PEER_REFUSED, cause));
     }
@@ -142,7 +146,9 @@ fn target_in_pod_range(mesh: &Mesh) -> Option<Fault> {
 
 fn unreadable_record(now: Instant, mesh: &Mesh) -> Option<Fault> {
     let is_unreadable = |member: &Member| {
-        let has_state = member.state == MemberState::Alive && mesh.gossip().latest(member.id).is_some();
+        // In a locked mesh, any identity could otherwise make all nodes unhealthy.
+        let has_state =
+            !mesh.trust().enforces() && member.state == MemberState::Alive && mesh.gossip().latest(member.id).is_some();
         mesh.claimed_names(member.id).is_none() && has_state && now > member.since + RECORD_TIMEOUT
     };
     let (peer, version) = (mesh.gossip().members().find(is_unreadable)?.id.short(), env!("CARGO_PKG_VERSION"));
@@ -169,7 +175,9 @@ fn unrouted_range(mesh: &Mesh) -> Option<Fault> {
 fn duplicate_cluster_name(mesh: &Mesh) -> Option<Fault> {
     let config = Some(mesh.config()).filter(|config| !config.cluster_uid.is_empty())?;
     let (peer, _) = mesh.reachable().find(|(peer, record)| {
-        record.cluster == config.cluster && mesh.cluster_uid_of(*peer).is_some_and(|uid| uid != config.cluster_uid)
+        !mesh.trust().is_limited(*peer)
+            && record.cluster == config.cluster
+            && mesh.cluster_uid_of(*peer).is_some_and(|uid| uid != config.cluster_uid)
     })?;
     let cause =
         format!("{} belongs to another Kubernetes cluster that is also named {}", mesh.label(peer), config.cluster);

@@ -109,8 +109,11 @@ impl PeerView {
     ) -> Self {
         let (gossip, mut peers, mut evidence, mut endpoints) =
             (mesh.gossip(), Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let unless_removed = |id, state| if mesh.removals().contains(id) { Presence::Removed } else { state };
-        for member in members.filter(|member| member.id != mesh.me()) {
+        let is_out = |id| mesh.removals().contains(id) || mesh.trust().registry().revoked().contains(&id);
+        let unless_removed = |id, state| if is_out(id) { Presence::Removed } else { state };
+        for member in members
+            .filter(|it| it.id != mesh.me() && !mesh.trust().refusal(it.id).is_some_and(|it| it.is_uncertified()))
+        {
             let (id, Some((_, cluster))) = (member.id, mesh.claimed_names(member.id)) else { continue };
             let state = unless_removed(id, if mesh.is_alive(id) { Presence::Alive } else { Presence::Offline });
             peers.push(Peer { id, state, statuses: gossip.get::<SecretStatuses>(id, &()) });

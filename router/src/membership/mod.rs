@@ -3,6 +3,7 @@
 //! Other components read it through `&Mesh`. Those that publish get a [`StoreWriter`] for their own stores.
 
 pub(crate) mod bindings;
+pub(crate) mod certified;
 pub(crate) mod clusters;
 pub(crate) mod connected;
 mod external;
@@ -35,8 +36,9 @@ use meshwork_ipam::{Distrust, node_prefix6};
 use meshwork_state::KnownPeer;
 use meshwork_wire::PeerId;
 use meshwork_wire::cluster::{Affiliations, RevocationRecord};
-use meshwork_wire::record::{PeerRecord, Peers};
+use meshwork_wire::record::{Encryption, PeerRecord, Peers};
 
+pub(crate) use self::certified::Privilege;
 pub(crate) use self::import::Importer;
 use self::removals::Removals;
 pub(crate) use self::replica::{Access, Confinement, Guarded, Replica};
@@ -90,7 +92,7 @@ impl Mesh {
     /// Rereads a peer's record and authenticates it. Returns whether the peer's admission changed, or what it may write about.
     pub(crate) fn reload_record(&mut self, peer: PeerId) -> bool {
         let admission = |Replica { trust, records, .. }: &Replica| {
-            let restricted = records.get(&peer).filter(|_| trust.confined_to(peer).is_some());
+            let restricted = records.get(&peer).filter(|_| trust.confined_to(peer).is_some() || trust.enforces());
             (
                 trust.refuses(peer),
                 trust.excludes(peer),
@@ -122,8 +124,15 @@ impl Mesh {
                 }
                 record.clear.addresses.truncate(MAX_ENDPOINTS);
                 record.clear.trusted.truncate(MAX_TRUSTED_SUBNETS);
-                if self.replica.trust.confined_to(peer).is_some() {
+                if self.trust().confined_to(peer).is_some() || self.trust().limits_of(peer).is_some() {
                     confine(peer, &mut record, &self.replica.config);
+                }
+                if self.trust().is_limited(peer) {
+                    record.node_uid.clear();
+                }
+                // Only the tunnel proves which node has sent a packet.
+                if peer != self.me() && !self.replica.has_privilege(peer, Privilege::BothUnlimited) {
+                    record.encryption = Encryption::Required;
                 }
                 self.replica.records.insert(peer, record)
             }
@@ -173,7 +182,13 @@ impl Mesh {
 
     /// Returns the newly revoked identities. Takes full effect with the next [`Self::set_secrets`].
     pub(crate) fn set_enrollment(&mut self, enrollment: Enrollment) -> Vec<PeerId> {
-        let revoked = self.replica.trust.set_enrollment(enrollment);
+        self.replica.trust.set_enrollment(enrollment);
+        self.update_revoked()
+    }
+
+    /// The same after a change of the registry.
+    pub(crate) fn update_revoked(&mut self) -> Vec<PeerId> {
+        let revoked = self.replica.trust.update_revoked(self.me());
         for peer in revoked.iter().copied().filter(|peer| !self.nickname(*peer).is_empty()) {
             tracing::warn!(peer = self.label(peer), "peer revoked");
             self.peer_event(
@@ -227,7 +242,7 @@ impl Mesh {
     }
 }
 
-/// Removes from the record of a restricted cluster's node what would affect other clusters.
+/// Removes from the record of a confined node what would affect other clusters.
 fn confine(peer: PeerId, record: &mut PeerRecord, config: &Config) {
     // A range that overlaps the local one would keep new nodes out of the ring.
     let (theirs, ours) = (record.ranges.v6, config.range6);
@@ -422,7 +437,7 @@ impl Mesh {
     }
 
     /// The nickname and cluster that a peer claims, even if it is refused.
-    fn claimed_names(&self, peer: PeerId) -> Option<(&str, &str)> {
+    pub(crate) fn claimed_names(&self, peer: PeerId) -> Option<(&str, &str)> {
         let refused = self.replica.trust.refusal(peer).map(|refusal| (&*refusal.nickname, &*refusal.cluster));
         refused.or_else(|| self.record(peer).map(|record| (&*record.nickname, &*record.cluster)))
     }

@@ -6,6 +6,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use meshwork_api::connectivity::TEST_NAMESPACE;
+use meshwork_api::trust::Claims;
 use meshwork_gossip::Gossip;
 use meshwork_ipam::node_prefix6;
 use meshwork_state::KnownPeer;
@@ -13,7 +15,7 @@ use meshwork_wire::PeerId;
 use meshwork_wire::cluster::Affiliations;
 use meshwork_wire::record::{PeerRecord, Store};
 
-use super::{Importer, Trust};
+use super::{Importer, Privilege, Trust};
 use crate::config::Config;
 
 /// Which peers may write a store, send a message or call a method. Each level is narrower than [`Self::Known`].
@@ -27,7 +29,7 @@ pub(crate) enum Access {
     Member,
     /// Holders of a mesh secret, and members that share this node's IPv4 range.
     SameRange,
-    /// Holders of a mesh secret, and members of this node's cluster.
+    /// Holders of a mesh secret, and members of this node's cluster, unless a certificate limits them.
     Trusted,
     /// Holders of a mesh secret.
     MeshSecret,
@@ -36,23 +38,44 @@ pub(crate) enum Access {
 /// A store's row in the table of `access`.
 pub(crate) trait Guarded: Store {
     const WRITERS: Access;
+    const PRIVILEGE: Option<Privilege>;
 
-    /// Whether a restricted cluster may write this entry.
+    /// Whether a confined node may write this entry.
     fn is_within(writer: &Confinement<'_>, key: &Self::Key, value: &Self::Value) -> bool;
 
     /// Rewrites an entry of a connected mesh, or returns `None` to ignore it.
     fn import(importer: &Importer<'_>, key: &mut Self::Key, value: &mut Self::Value) -> Option<()>;
 }
 
-/// The addresses and peers about which the holder of a cluster secret may write.
+/// The addresses and peers about which the holder of a cluster secret or of a certificate may write.
 pub(crate) struct Confinement<'a> {
-    replica: &'a Replica,
-    writer: PeerId,
+    pub(super) replica: &'a Replica,
+    pub(super) writer: PeerId,
+    pub(super) claims: Option<&'a Claims>,
     /// Its ranges are among those to which its cluster is bound, or it would have been refused.
-    record: &'a PeerRecord,
+    pub(super) record: &'a PeerRecord,
 }
 
 impl Confinement<'_> {
+    pub(crate) fn has_namespace(&self, name: &str) -> bool {
+        name == TEST_NAMESPACE || self.claims.is_none_or(|claims| claims.has_namespace(name))
+    }
+
+    pub(crate) fn has_all_namespaces(&self) -> bool {
+        self.claims.is_none_or(|claims| claims.namespaces.is_empty())
+    }
+
+    /// Whether a name below the mesh domain is in one of its namespaces. A single label is in `default`.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        let namespace = name.trim_end_matches('.').rsplit_once('.').map_or("", |(_, namespace)| namespace);
+        // Names below `node` come from certificates.
+        self.has_namespace(namespace) && (self.claims.is_none() || !namespace.eq_ignore_ascii_case("node"))
+    }
+
+    pub(crate) fn may_route(&self, prefixes: &[IpNet]) -> bool {
+        self.claims.is_none_or(|claims| prefixes.iter().all(|prefix| claims.has_route(*prefix)))
+    }
+
     pub(crate) fn shares_range(&self) -> bool {
         self.record.ranges.v4 == self.replica.config.range4
     }
@@ -81,8 +104,14 @@ impl Confinement<'_> {
         self.owns(address) || external.any(|range| range.contains(&address)) || !self.replica.is_overlay(address)
     }
 
-    /// Whether a peer is in the cluster and has nothing but its secret.
+    /// Whether the writer may speak for a peer.
     pub(crate) fn includes(&self, peer: PeerId) -> bool {
+        (self.claims.is_none() || self.replica.may_remove(self.writer, peer))
+            && (self.replica.trust.confined_to(self.writer).is_none() || self.is_in_cluster(peer))
+    }
+
+    /// Whether a peer is in the cluster and has nothing but its secret.
+    fn is_in_cluster(&self, peer: PeerId) -> bool {
         let Replica { records, remembered, trust, .. } = self.replica;
         let is_own = |cluster: &String| *cluster == self.record.cluster;
         match records.get(&peer) {
@@ -135,11 +164,28 @@ impl Replica {
     }
 
     pub(super) fn is_overlay(&self, address: IpAddr) -> bool {
-        self.config.overlay_ranges().iter().chain(&self.trust.connected.ranges).any(|range| range.contains(&address))
+        self.config
+            .overlay_ranges()
+            .iter()
+            .chain(&self.trust.connected.ranges)
+            .chain(&self.trust.edge_ranges)
+            .any(|range| range.contains(&address))
     }
 
     pub(super) fn permits<S: Guarded>(&self, origin: PeerId, key: &S::Key, value: &S::Value) -> bool {
-        self.grants(origin, S::WRITERS) && self.confinement(origin).is_none_or(|it| S::is_within(&it, key, value))
+        self.allows(origin, S::WRITERS, S::PRIVILEGE)
+            && self.confinement(origin).is_none_or(|it| S::is_within(&it, key, value))
+    }
+
+    /// Whether a row of the table admits a writer or caller.
+    pub(crate) fn allows(&self, peer: PeerId, access: Access, privilege: Option<Privilege>) -> bool {
+        match privilege.filter(|_| self.trust.enforces() && peer != self.peer_id()) {
+            // An administrator's explicit choice outweighs the other limits of a certificate.
+            Some(role @ Privilege::Role(_)) if self.trust.is_limited(peer) => {
+                self.grants(peer, Access::MeshSecret) && self.has_privilege(peer, role)
+            }
+            privilege => self.grants(peer, access) && privilege.is_none_or(|it| self.has_privilege(peer, it)),
+        }
     }
 
     pub(crate) fn grants(&self, peer: PeerId, access: Access) -> bool {
@@ -152,16 +198,21 @@ impl Replica {
             Access::Member => is_member(),
             Access::SameRange => is_member() && self.confinement(peer).is_none_or(|it| it.shares_range()),
             Access::Trusted => {
-                is_member() && (self.trust.has_mesh_secret(peer) || self.cluster_of(peer) == self.config.cluster)
+                is_member()
+                    && !self.trust.is_limited(peer)
+                    && (self.trust.has_mesh_secret(peer) || self.cluster_of(peer) == self.config.cluster)
             }
             Access::MeshSecret => is_member() && self.trust.has_mesh_secret(peer),
         }
     }
 
-    /// `None` unless the peer is admitted by a cluster secret alone, or is revoked.
+    /// `None` unless the peer is admitted by a cluster secret alone or by a certificate, or is revoked.
     pub(crate) fn confinement(&self, peer: PeerId) -> Option<Confinement<'_>> {
-        self.trust.confined_to(peer)?;
-        Some(Confinement { replica: self, writer: peer, record: self.records.get(&peer)? })
+        let claims = self.trust.limits_of(peer).filter(|_| peer != self.peer_id());
+        if claims.is_none() {
+            self.trust.confined_to(peer)?;
+        }
+        Some(Confinement { replica: self, writer: peer, claims, record: self.records.get(&peer)? })
     }
 
     /// Whether the operator has revoked a peer or its cluster. A peer cannot avoid that by getting itself refused.
@@ -177,7 +228,7 @@ impl Replica {
 
     pub(super) fn cluster_of(&self, node: PeerId) -> &str {
         let has_own_uid = || self.cluster_uid_of(node).is_some_and(|uid| uid == self.config.cluster_uid);
-        if node == self.gossip.peer_id() || self.trust.confined_to(node).is_none() && has_own_uid() {
+        if node == self.gossip.peer_id() || self.confinement(node).is_none() && has_own_uid() {
             return &self.config.cluster;
         }
         self.records.get(&node).map_or("", |record| &record.cluster)

@@ -17,6 +17,7 @@ use ipnet::IpNet;
 use meshwork_api::connection::Terms;
 use meshwork_api::event::EventKind;
 use meshwork_credentials::keychain::{Enrollment, Entitlement};
+use meshwork_credentials::trust::Registry;
 use meshwork_gossip::Gossip;
 use meshwork_identity::authenticator::{self, Membership};
 use meshwork_identity::{KeyId, Secrets};
@@ -42,6 +43,11 @@ pub(crate) struct Trust {
     secrets: Secrets,
     pub(super) bindings: Bindings,
     pub(super) connected: Connected,
+    pub(super) registry: Registry,
+    /// The parts of the edge range that this node routes.
+    pub(super) edge_ranges: Vec<IpNet>,
+    /// The identities that the keyrings or the registry revoke.
+    revoked: BTreeSet<PeerId>,
     /// The admitted nodes of connected meshes.
     connections: BTreeMap<PeerId, SideId>,
     revocations: BTreeMap<String, RevocationRecord>,
@@ -69,6 +75,8 @@ pub(crate) struct Refusal {
     standing: Membership,
     /// A range that it declares and that its cluster may not use, and those that it may.
     forbidden_range: Option<(IpNet, String)>,
+    /// Why its certificate does not admit it.
+    mismatch: Option<String>,
 }
 
 impl Refusal {
@@ -79,7 +87,12 @@ impl Refusal {
 
     /// Whether the peer holds an accepted secret, and so is refused for its settings.
     pub(super) fn is_misconfigured(&self) -> bool {
-        matches!(self.standing, Membership::OfAnother(_) | Membership::Member(_))
+        self.mismatch.is_none() && matches!(self.standing, Membership::OfAnother(_) | Membership::Member(_))
+    }
+
+    /// Whether the peer holds an accepted secret, but no matching certificate.
+    pub(crate) fn is_uncertified(&self) -> bool {
+        self.mismatch.is_some() && matches!(self.standing, Membership::Member(_))
     }
 
     /// The cluster whose secret the peer holds, or else the one that it claims.
@@ -90,6 +103,9 @@ impl Refusal {
     pub(crate) fn reason(&self) -> String {
         let claimed = &self.cluster;
         match (&self.standing, &self.forbidden_range) {
+            (Membership::Member(_), _) if let Some(mismatch) = &self.mismatch => {
+                format!("{mismatch}; see `meshctl trust status`")
+            }
             (_, Some((range, bound))) => format!(
                 "its range {range} is not among those of cluster {claimed} ({bound}); correct its --ipam-range, or, if the \
                  cluster is meant to use it, list all its ranges with --cluster-range {claimed}=CIDR on every node outside it"
@@ -110,6 +126,9 @@ impl Trust {
             secrets,
             bindings: Bindings::default(),
             connected: Connected::default(),
+            registry: Registry::default(),
+            edge_ranges: Vec::new(),
+            revoked: BTreeSet::new(),
             connections: BTreeMap::new(),
             revocations,
             refused,
@@ -134,7 +153,7 @@ impl Trust {
 
     /// The number of identities and clusters that were ever revoked.
     pub(super) fn revocation_count(&self) -> usize {
-        self.enrollment.revoked.len() + self.revocations.len()
+        self.revoked.len() + self.revocations.len()
     }
 
     /// Whether a rotated keyring lists a peer as a holder of the mesh secret.
@@ -148,11 +167,11 @@ impl Trust {
     }
 
     pub(crate) fn revoked_identities(&self) -> &BTreeSet<PeerId> {
-        &self.enrollment.revoked
+        &self.revoked
     }
 
     pub(crate) fn is_revoked_identity(&self, peer: PeerId) -> bool {
-        self.enrollment.revoked.contains(&peer)
+        self.revoked.contains(&peer)
     }
 
     /// Whether a peer is admitted and entitled to a rotated secret.
@@ -172,10 +191,15 @@ impl Trust {
         self.revoked_by = Some(peer);
     }
 
+    pub(super) fn set_enrollment(&mut self, enrollment: Enrollment) {
+        self.enrollment = enrollment;
+    }
+
     /// Returns the newly revoked identities.
-    pub(super) fn set_enrollment(&mut self, enrollment: Enrollment) -> Vec<PeerId> {
-        let before = std::mem::replace(&mut self.enrollment, enrollment);
-        self.enrollment.revoked.difference(&before.revoked).copied().collect()
+    pub(super) fn update_revoked(&mut self, me: PeerId) -> Vec<PeerId> {
+        let all = self.registry.revoked().iter().filter(|peer| **peer != me).chain(&self.enrollment.revoked);
+        let before = std::mem::replace(&mut self.revoked, all.copied().collect());
+        self.revoked.difference(&before).copied().collect()
     }
 
     /// Whether a peer's entries and messages must be ignored.
@@ -211,7 +235,7 @@ impl Trust {
                 names.map(|name| name.len() + BYTES_BESIDE_NAME).sum::<usize>() <= MAX_REVOCATION_BYTES
             }
         };
-        let ceiling = REVISION_STRIDE * (self.enrollment.revoked.len() as u64 + 1);
+        let ceiling = REVISION_STRIDE * (self.revoked.len() as u64 + 1);
         is_new && record.revision <= ceiling && authenticator::verify_revocation(&self.secrets, cluster, record)
     }
 
@@ -254,12 +278,13 @@ impl Trust {
 
     /// Peers that have no accepted secret.
     pub(super) fn without_secret(&self) -> impl Iterator<Item = PeerId> {
-        let strangers = self.refused.iter().filter(|(_, refusal)| refusal.standing == Membership::Stranger);
+        let strangers =
+            self.refused.iter().filter(|(_, it)| it.standing == Membership::Stranger && it.mismatch.is_none());
         strangers
             .map(|(peer, _)| peer)
             .chain(&self.revoked_peers)
             .copied()
-            .filter(|peer| !self.is_revoked_identity(*peer))
+            .filter(|peer| !self.is_revoked_identity(*peer) && !self.is_limited(*peer))
     }
 
     pub(super) fn is_own_cluster_revoked(&self) -> bool {
@@ -348,23 +373,30 @@ impl Trust {
         let cluster = self.confined_to(peer).unwrap_or_default();
         let forbidden_range = ranges.find(|range| is_restricted && !self.bindings.permits(cluster, *range));
         let forbidden_range = forbidden_range.map(|range| (range, self.bindings.describe(cluster)));
+        let needs_certificate = self.enforces() && peer != gossip.peer_id() && !self.is_revoked_identity(peer);
+        let mismatch = needs_certificate.then(|| self.mismatch(peer, record)).flatten();
+        let is_within = forbidden_range.is_none() && mismatch.is_none();
         match standing {
-            Membership::Member(keys) if forbidden_range.is_none() => {
+            Membership::Member(keys) if is_within => {
                 if is_restricted {
                     self.cluster_keys.insert(peer, keys);
                 }
             }
-            Membership::CutOff if forbidden_range.is_none() => drop(self.revoked_peers.insert(peer)),
+            Membership::CutOff if is_within => drop(self.revoked_peers.insert(peer)),
             // The peer missed a secret rotation or was excluded by it. Its blocks can still be taken over.
-            Membership::Stranger if was_member && self.restricted_clusters().next().is_none() => {
+            Membership::Stranger if was_member && is_within && self.restricted_clusters().next().is_none() => {
                 self.revoked_peers.insert(peer);
             }
             standing => {
                 let (nickname, cluster) = (record.nickname.clone(), record.cluster.clone());
-                let refusal = Refusal { nickname, cluster, standing, forbidden_range };
+                let refusal = Refusal { nickname, cluster, standing, forbidden_range, mismatch };
                 // Connected meshes relay the nodes of their other connections.
                 let is_expected = self.connected.was_ever_used() && !refusal.is_misconfigured();
-                if !is_expected && before.is_none_or(|before| before.standing != refusal.standing) {
+                // A certificate often arrives shortly after its node's record.
+                if !is_expected
+                    && refusal.mismatch.is_none()
+                    && before.is_none_or(|before| before.standing != refusal.standing)
+                {
                     let (name, reason) = (label(peer, &record.nickname), refusal.reason());
                     tracing::warn!(peer = name, reason, "peer refused");
                     events.record(EventKind::MemberRefused { peer }, &name, &reason);

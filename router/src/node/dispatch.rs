@@ -21,6 +21,7 @@ use meshwork_wire::{PeerId, frame};
 
 use super::{FatalError, Node, lease_own_address};
 use crate::access::admits_message;
+use crate::certificates::{TRUST_TOPIC, edge_ranges};
 use crate::config::RingStart;
 use crate::datapath::host_reader::Reading;
 use crate::fallback::TcpListeners;
@@ -32,6 +33,7 @@ use crate::ipam::pods::Controllers;
 use crate::ipam::small_blocks::SmallBlockSupport;
 use crate::ipam::{RING_TOPIC, election, publisher};
 use crate::membership::bindings::BoundRanges;
+use crate::membership::certified::TrustStates;
 use crate::membership::connected::Announcements;
 use crate::membership::keyrings::{self, KeyringUpdate};
 use crate::paths::native::{self, NativeRecords};
@@ -67,6 +69,10 @@ impl Node {
                 self.mesh.peer_event(peer, kind, &format!("its daemon restarted as incarnation {incarnation}"));
                 self.peer_changed(peer);
             }
+            Event::Message { from, topic: TRUST_TOPIC, payload } => {
+                self.certificates.handle_message(now, &mut self.mesh, self.peering.links(), from, &payload);
+                self.apply_certificates(now);
+            }
             Event::Message { from, .. }
                 if self.mesh.trust().refuses(from) || self.mesh.trust().is_revoked_identity(from) => {}
             Event::Message { from, topic: RING_TOPIC, payload } => match frame::decode(&payload, MAX_MESSAGE) {
@@ -87,13 +93,9 @@ impl Node {
             Event::Message { from, topic: RPC_TOPIC, payload } => {
                 self.rpc.handle_message(now, &mut self.mesh.writer(), from, &payload);
             }
-            Event::Synced { peer } if self.mesh.trust().refuses(peer) => {
-                self.peering.close_if_refused(now, &mut self.mesh.link_driver(), peer);
-            }
             Event::Synced { peer } => {
-                self.mesh.neighbour_synced();
-                self.dirty.paths |= self.node_addresses.awaits_sync();
-                self.addresses.feed.peer_synced(peer);
+                self.peering.close_if_refused(now, &mut self.mesh.link_driver(), peer);
+                self.certificates.peer_synced(&self.mesh, peer);
             }
             // The data path may have failed too, and an idle path is rarely probed.
             Event::LinkDown { peer } => self.io.tunnel.ask(peer),
@@ -149,6 +151,7 @@ impl Node {
                     }
                 }
             }
+            TrustStates::ID => self.certificates.peer_changed(origin),
             SecretStatuses::ID => self.io.keyring_peers_changed.insert(origin),
             Ring::ID => self.ring_changed(origin),
             FreeSpace::ID | WitnessSets::ID | Seeds::ID | BoundRanges::ID => self.addresses.feed.member_changed(origin),
@@ -268,6 +271,45 @@ impl Node {
             .save_in_background("a cluster revocation", Update::Revocation(cluster.to_owned(), record.clone()));
         self.mesh.set_revocation(cluster, record, reason);
         self.apply_secrets(now, self.mesh.trust().secrets().clone());
+    }
+
+    pub(super) fn update_certificates(&mut self, now: Instant) {
+        self.apply_certificates(now);
+        for peer in self.certificates.take_synced(&self.mesh) {
+            self.mesh.neighbour_synced();
+            self.dirty.paths |= self.node_addresses.awaits_sync();
+            self.addresses.feed.peer_synced(peer);
+        }
+    }
+
+    /// Must follow a change of the registry before any entry is read, because peers' standing is cached.
+    pub(super) fn apply_certificates(&mut self, now: Instant) {
+        let Some(changes) = self.certificates.update(now, &mut self.mesh, self.peering.links()) else { return };
+        let (me, certified) = (self.mesh.me(), self.mesh.trust().certified());
+        self.peering.set_certified(certified.clone());
+        self.mesh.gossip_mut().reserve_for(certified);
+        if changes.root {
+            let registry = self.mesh.trust().registry();
+            tracing::info!(root = registry.root_id().map(|id| id.to_string()), mode = ?registry.mode(), "following a root");
+        }
+        if changes.revocations {
+            self.mesh.update_revoked();
+            self.apply_secrets(now, self.mesh.trust().secrets().clone());
+        }
+        let has_new_ranges = self.mesh.set_edge_ranges(edge_ranges(&self.mesh));
+        let concerns_all = changes.root || has_new_ranges || changes.subjects.contains(&me);
+        self.dirty.overlay |= concerns_all;
+        let peers = self.mesh.gossip().members().map(|member| member.id).chain(self.mesh.remembered().keys().copied());
+        for peer in Vec::from_iter(peers.filter(|peer| concerns_all || changes.subjects.contains(peer))) {
+            self.mesh.reload_record(peer);
+            self.admission_changed(now, peer);
+            for store in [Revocations::ID, TcpListeners::ID, TrustStates::ID] {
+                self.store_changed(now, store, peer);
+            }
+        }
+        self.notify_policy(me);
+        self.io.keyring_peers_changed.insert(me);
+        self.peering.schedule_review(now);
     }
 
     pub(super) fn apply_keyrings(&mut self, now: Instant, update: KeyringUpdate) {
@@ -392,6 +434,9 @@ impl Node {
         if !leases.is_empty() {
             self.pods_changed(self.mesh.me());
             self.labels.pods_changed();
+            if self.mesh.trust().enforces() && self.labels.set_testing(&view.leases) {
+                self.mesh.records().keys().for_each(|node| self.notify_policy(*node));
+            }
             self.update_add_on(now);
         }
         for name in leases {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use meshwork_credentials::trust::Registry;
 use meshwork_dns::ClusterDns;
 use tokio::sync::{mpsc, watch};
 
@@ -19,14 +20,14 @@ const MAX_BATCH: Duration = Duration::from_millis(5);
 pub(crate) async fn run(
     parts: Parts,
     settings: &Resolved,
-    connected: Connected,
+    restored: (Connected, Registry),
     mut requests: Requests,
     mut link_events: mpsc::Receiver<LinkEvent>,
     mut addresses: mpsc::UnboundedReceiver<AddressEvent>,
     stop: impl Future<Output = ()>,
 ) -> Result<Ended, FatalError> {
     let mut timer = parts.control.timers().timer(Instant::now());
-    let (mut node, mut inputs) = Node::new(parts, settings, connected, Instant::now());
+    let (mut node, mut inputs) = Node::new(parts, settings, restored, Instant::now());
     node.rpc.set_diagnostics(settings.diagnostics.resolve(&node.mesh.config().state_dir));
     let kernel = Arc::clone(&node.io.kernel);
     let fallback_changed = node.fallback.changed();

@@ -16,9 +16,11 @@ use meshwork_api::model;
 use meshwork_api::policy::{LabelExchange, NodePods, SharedLabels};
 use meshwork_api::service::Services;
 use meshwork_api::service_proxy::ProxySummary;
+use meshwork_api::trust::{SignedDocument, TokenLimits, TrustReport};
 use meshwork_credentials::grant::JoinSettings;
 use meshwork_credentials::ledger::TokenRecord;
 use meshwork_credentials::token::TokenId;
+use meshwork_credentials::trust::{Registry, TrustError};
 use meshwork_dns::MetricsSnapshot;
 use meshwork_ipam::Lease;
 use meshwork_state::ExportedService;
@@ -32,6 +34,7 @@ use meshwork_wire::service_properties::{PropertyList, ServiceProperties};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{ClusterError, EventClock, ExportError, KnownHolders, NameError, Node, StaticRecordError};
+use crate::certificates::{Certificates, report};
 use crate::config::{BYTES_PER_MBIT, Config, Multicast, Target};
 use crate::datapath::ProbeTargets;
 use crate::datapath::kernel::add_on::ExternalPod;
@@ -41,10 +44,12 @@ use crate::floating::{Context, Declaration, FloatingError};
 use crate::handover::{HandoverChannel, HandoverError};
 use crate::ipam::owners::{OwnPrefixes, prefixes_of};
 use crate::ipam::pods::QuotaFull;
+use crate::membership::certified::TrustStates;
 use crate::membership::connected::Announcement;
 use crate::membership::keyrings::{KeyringUpdate, PeerView};
 use crate::membership::names::find_node;
 use crate::membership::tokens::{self, ListedToken};
+use crate::membership::{Mesh, Privilege};
 use crate::observe::events::Watcher;
 use crate::observe::health::TaskReport;
 use crate::observe::work::Work;
@@ -135,6 +140,26 @@ impl NodeHandle {
             node.io.kernel.install(desired, None)
         });
         Ok(applied.await?.await)
+    }
+
+    pub(crate) async fn registry<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Registry) -> T + Send + 'static,
+    ) -> Result<T, NodeGone> {
+        self.ask(move |node| read(node.mesh.trust().registry())).await
+    }
+
+    /// Changes the registry, and applies the result. It is saved later.
+    pub(crate) async fn change_registry<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&Certificates, &mut Mesh) -> T + Send + 'static,
+    ) -> Result<T, NodeGone> {
+        self.ask(move |node| {
+            let result = change(&node.certificates, &mut node.mesh);
+            node.apply_certificates(Instant::now());
+            result
+        })
+        .await
     }
 
     /// Calls a method on another node or on this one. The timeout is extended if the link to that node is slow.
@@ -256,6 +281,21 @@ impl NodeHandle {
         fn is_add_on() -> bool = node.add_on.is_some();
         fn report_external(labels: BTreeMap<PodKey, LabelRecord>, failure: Option<String>) -> () =
             node.report_external(labels, failure);
+        fn trust_report() -> TrustReport = report::describe(&node.mesh);
+        fn has_privilege(privilege: Privilege) -> bool = node.mesh.gossip().has_privilege(node.mesh.me(), privilege);
+        fn may_remove(peer: PeerId) -> bool =
+            node.mesh.trust().limits_of(node.mesh.me()).is_none() || node.mesh.gossip().may_remove(node.mesh.me(), peer);
+        fn may_use_namespace(name: String) -> bool =
+            node.mesh.trust().limits_of(node.mesh.me()).is_none_or(|claims| claims.has_namespace(&name));
+        fn may_be_older(peer: PeerId) -> bool = node.mesh.gossip().get::<TrustStates>(peer, &()).is_none();
+        fn token_salt() -> Vec<u8> = node.certificates.token_salt(&node.mesh);
+        fn watch_registry() -> Arc<Notify> = node.certificates.watch();
+        fn find_subject(name: String) -> Result<PeerId, TrustError> = report::planner(&node.mesh, node.mesh.me(), false).find(&name);
+        fn check_token(limits: TokenLimits) -> Result<(), TrustError> =
+            report::planner(&node.mesh, node.mesh.me(), false).check_token(&limits);
+        fn request_certificate(issuer: PeerId) -> SignedDocument = node.certificates.request(issuer);
+        fn used_networks(of_host: Vec<IpNet>) -> Vec<IpNet> = node.connections.used_networks(&node.mesh, of_host);
+
         fn tokens() -> Vec<ListedToken> = tokens::list(&node.mesh);
         fn publish_tokens(records: Vec<(TokenId, TokenRecord, bool)>) -> () =
             tokens::publish(Instant::now(), &mut node.mesh.writer(), &records);

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meshwork_api::policy::PolicyWait;
+use meshwork_credentials::trust;
 use meshwork_gossip::Gossip;
 use meshwork_sys::netlink::Netlink;
 use meshwork_wire::record::Encryption;
@@ -43,6 +44,7 @@ pub use self::handle::{NodeGone, NodeHandle, Requests, multicast_config, relay_f
 use self::io::{Inputs, Io};
 pub use self::parts::{Ended, FatalError, Parts};
 use crate::add_on::AddOn;
+use crate::certificates::{Certificates, edge_ranges};
 pub use crate::compat::node::*;
 use crate::config::{ExemptPort, Resolved};
 use crate::connections::Connections;
@@ -101,6 +103,7 @@ pub struct Node {
     roster: Roster,
     peering: Peering,
     connections: Connections,
+    certificates: Certificates,
     fallback: Fallback,
     rollback: RollbackDetector,
     rpc: Rpc,
@@ -152,7 +155,12 @@ struct Dirty {
 }
 
 impl Node {
-    fn new(parts: Parts, settings: &Resolved, connected: Connected, now: Instant) -> (Self, Inputs) {
+    fn new(
+        parts: Parts,
+        settings: &Resolved,
+        (connected, registry): (Connected, trust::Registry),
+        now: Instant,
+    ) -> (Self, Inputs) {
         let Parts { config, identity, run, allocator, mut netlink, estate: predecessor, .. } = parts;
         let (view, store) = (allocator.view(), allocator.store().clone());
         let restored = store.restored();
@@ -164,6 +172,8 @@ impl Node {
         mesh.confine_clusters(settings.cluster_ranges.clone(), restored.cluster_ranges.clone());
         mesh.remember(restored.peers.clone());
         mesh.set_connected(now, connected);
+        *mesh.registry_mut() = registry;
+        mesh.set_edge_ranges(edge_ranges(&mesh));
         mesh.set_add_on(settings.add_on.add_on);
         let connections = Connections::new(now, settings);
         let connected_ranges = connections.watch_ranges();
@@ -204,6 +214,7 @@ impl Node {
             dirty: Dirty { record: true, paths: true, overlay: true, address_events: true },
             pacing: Pacing::new(now),
             work: Work::default(),
+            certificates: Certificates::new(now, &mut mesh, Arc::clone(&identity)),
             rpc: Rpc::new(now, &mut mesh.writer(), Arc::clone(&identity), crate::access::callers_of),
             fallback: Fallback::new(
                 settings.tcp.clone(),
@@ -253,6 +264,7 @@ impl Node {
                 keyring_peers_changed: Default::default(),
             },
         };
+        node.update_certificates(now);
         node.peer_changed(node.mesh.me());
         node.endpoints_changed();
         node.update_exports(now);
@@ -270,6 +282,7 @@ impl Node {
             self.addresses.group_commit.poll_timeout(now),
             Some(self.peering.poll_timeout(now)),
             self.fallback.poll_timeout(),
+            self.certificates.poll_timeout(now),
             self.roster.poll_timeout(),
             self.rollback.poll_timeout(),
             self.pacing.poll_timeout(),
@@ -294,6 +307,7 @@ impl Node {
         while let Some(event) = self.mesh.gossip_mut().poll_event() {
             self.handle_gossip_event(now, event);
         }
+        self.update_certificates(now);
         self.connections.review(now, &self.mesh, &mut self.peering);
         self.peering.review(now, &mut self.mesh.link_driver());
         if self.fallback.update(now, &self.mesh, &mut self.peering, &self.io.tunnel) {

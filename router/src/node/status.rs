@@ -39,6 +39,7 @@ impl Node {
         report.bgp = self.health.bgp.summary();
         report.native_routing = self.paths.native.summary();
         report.vpc_routes = VpcRoutes::read(&self.mesh.config().socket);
+        report.trust = self.mesh.trust().registry().mode();
         report.overflows = self.overflows();
         report.warnings = self.warnings(&report.overflows);
         report.docker.clone_from(&self.health.docker);
@@ -123,6 +124,7 @@ impl Node {
         let sidecar = self.sidecar().warnings.into_iter().map(|warning| format!("mesh-cluster: {warning}"));
         sidecar
             .chain(self.mesh.binding_warnings())
+            .chain(crate::certificates::report::warnings(&self.mesh))
             .chain(self.add_on.as_ref().and_then(|add_on| add_on.warning(Instant::now())))
             .chain(self.io.kernel.transit_warning(Instant::now()))
             .chain(self.rpc.warning(&self.mesh))
@@ -162,6 +164,7 @@ impl Node {
         }));
         faults.extend(self.host.faults().chain(self.rollback.fault()));
         faults.extend(self.labels.fault());
+        faults.extend(crate::certificates::report::faults(&self.mesh));
         faults.extend(crate::connections::faults(&self.mesh));
         faults.extend(self.add_on.as_ref().and_then(|add_on| add_on.fault(Instant::now())));
         faults.extend(self.paths.faults(&self.mesh, self.peering.links(), self.io.tunnel.active_paths()));

@@ -102,11 +102,15 @@ impl Links {
         })
     }
 
+    pub(crate) fn peers(&self) -> impl Iterator<Item = PeerId> {
+        self.iter().map(|(peer, _)| peer)
+    }
+
     pub(super) fn get(&self, peer: PeerId) -> Option<&Link> {
         self.by_peer.get(&peer)
     }
 
-    pub(super) fn contains(&self, peer: PeerId) -> bool {
+    pub(crate) fn contains(&self, peer: PeerId) -> bool {
         self.by_peer.contains_key(&peer)
     }
 

@@ -1,5 +1,6 @@
 //! Establishes, replaces and closes control links, and carries gossip frames over them.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -213,6 +214,16 @@ impl Peering {
         }
     }
 
+    /// Refuses the inbound links of other identities. Outbound ones stay, because they may bring the missing certificates.
+    pub(crate) fn set_certified(&self, certified: Option<Arc<BTreeSet<PeerId>>>) {
+        self.control.set_certified(certified);
+        let inbound =
+            self.links.iter().map(|(_, link)| &link.sender).chain(self.pending.iter()).filter(|it| it.target.is_none());
+        inbound
+            .filter(|it| !self.control.is_certified(it.peer, it.key_id))
+            .for_each(|it| it.close(Refused::WrongSecret.code()));
+    }
+
     pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
         self.run.incarnation = incarnation;
     }
@@ -299,7 +310,8 @@ impl Peering {
 
     fn link_up(&mut self, now: Instant, mesh: &mut LinkDriver<'_>, link: LinkSender) {
         let peer = link.peer;
-        if mesh.trust().is_revoked_identity(peer) || !self.control.accepts(link.key_id) {
+        let is_uncertified = link.target.is_none() && !self.control.is_certified(peer, link.key_id);
+        if mesh.trust().is_revoked_identity(peer) || !self.control.accepts(link.key_id) || is_uncertified {
             // The peer was revoked or the secrets changed during the handshake.
             link.close(0);
             if let Some(target) = &link.target {

@@ -40,6 +40,7 @@ pub(crate) struct Labels {
     requested: LabelKeys,
     requests_dirty: bool,
     pods_dirty: bool,
+    is_testing: bool,
     throttle: Throttle,
     /// The number of pods without a namespace whose labels do not fit, and those with one.
     unpublished: usize,
@@ -64,6 +65,7 @@ impl Labels {
             requested,
             requests_dirty: true,
             pods_dirty: true,
+            is_testing: false,
             throttle,
             unpublished: 0,
             overflows,
@@ -79,6 +81,11 @@ impl Labels {
 
     pub(crate) fn set_external(&mut self, labels: BTreeMap<PodKey, LabelRecord>) {
         self.pods_dirty |= std::mem::replace(&mut self.external, labels) != self.external;
+    }
+
+    /// Returns whether a connectivity test has started or ended here.
+    pub(crate) fn set_testing(&mut self, leases: &Leases) -> bool {
+        std::mem::replace(&mut self.is_testing, super::mesh_pods::is_testing(leases)) != self.is_testing
     }
 
     pub(crate) fn pods_changed(&mut self) {
@@ -189,6 +196,10 @@ impl Labels {
         };
         let pods = leases.values().filter(|lease| !lease.is_node());
         pods.filter_map(|lease| Some((lease.name.clone(), answer(lease)?))).collect()
+    }
+
+    pub(super) fn asked(&self) -> &LabelKeys {
+        &self.local.asked
     }
 
     pub(super) fn requested(&self) -> &LabelKeys {

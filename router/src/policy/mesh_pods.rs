@@ -1,10 +1,13 @@
 //! The pods of each node, as the policy controller reads them from `GET /v1/pods/mesh`.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use meshwork_api::connectivity::TEST_NAMESPACE;
 use meshwork_api::model::PodIdentity;
 use meshwork_api::policy::{MeshPod, NodePods};
+use meshwork_api::trust::LABEL_PREFIX;
 use meshwork_gossip::MemberState;
 use meshwork_ipam::Leases;
 use meshwork_wire::PeerId;
@@ -27,7 +30,13 @@ pub(crate) fn is_complete(mesh: &Mesh, uptime: Duration) -> bool {
     uptime >= SYNC_TIMEOUT || uptime >= FIRST_EXCHANGE && has_peers()
 }
 
-/// A peer's claims count only for addresses that it may use. `leases` and `own` describe this node.
+/// Whether this node has an endpoint of a connectivity test.
+pub(crate) fn is_testing(leases: &Leases) -> bool {
+    leases.values().any(|lease| lease.pod.namespace == TEST_NAMESPACE)
+}
+
+/// A peer's claims count only for addresses that it may use, and certified labels come only from its certificate.
+/// `leases` and `own` describe this node.
 pub(crate) fn of_node(
     mesh: &Mesh,
     labels: &Labels,
@@ -38,11 +47,24 @@ pub(crate) fn of_node(
     node: PeerId,
 ) -> NodePods {
     let mut known = labels.of_node(mesh, node);
-    let mut pod = |name: &PodKey, pod: PodRecord| MeshPod {
-        sandbox: name.sandbox.clone(),
-        pod: PodIdentity { namespace: pod.namespace, name: pod.name, labels: pod.labels },
-        addresses: [pod.addresses, floating(name)].concat(),
-        known: known.remove(name).unwrap_or_default(),
+    let claims = mesh.trust().registry().claims(node);
+    let certified =
+        claims.iter().flat_map(|it| &it.labels).map(|(key, value)| (format!("{LABEL_PREFIX}{key}"), value.clone()));
+    let certified = BTreeMap::from_iter(certified);
+    let asked =
+        labels.asked().pods.iter().filter(|key| key.starts_with(LABEL_PREFIX) && mesh.is_in_other_cluster(node));
+    let answers = Vec::from_iter(asked.map(|key| (key.clone(), certified.get(key).cloned())));
+    let mut pod = |name: &PodKey, mut pod: PodRecord| {
+        let mut known = known.remove(name).unwrap_or_default();
+        known.pod.extend(answers.clone());
+        pod.labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
+        pod.labels.extend(certified.clone());
+        MeshPod {
+            sandbox: name.sandbox.clone(),
+            pod: PodIdentity { namespace: pod.namespace, name: pod.name, labels: pod.labels },
+            addresses: [pod.addresses, floating(name)].concat(),
+            known,
+        }
     };
     let valid = |addresses: &[IpAddr]| {
         addresses.iter().copied().filter(|address| owners.may_use(mesh, node, *address)).collect()
@@ -53,7 +75,10 @@ pub(crate) fn of_node(
     } else if mesh.is_gone(node) || mesh.trust().excludes(node) {
         Default::default()
     } else {
-        let pods = mesh.gossip().entries_of::<Pods>(node);
+        // Outside a test, that namespace would let a limited node match the selectors that exclude its own.
+        let admits_tests = !mesh.trust().is_limited(node) || is_testing(leases);
+        let pods =
+            mesh.gossip().entries_of::<Pods>(node).filter(|(_, it)| admits_tests || it.namespace != TEST_NAMESPACE);
         let pods = pods.map(|(name, record)| pod(&name, PodRecord { addresses: valid(&record.addresses), ..record }));
         (mesh.record(node).map(|record| valid(&record.overlay)).unwrap_or_default(), pods.collect(), Default::default())
     };

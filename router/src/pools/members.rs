@@ -37,7 +37,7 @@ impl Members {
         }
     }
 
-    pub(super) const fn has_pods(&self) -> bool {
+    pub(crate) const fn has_pods(&self) -> bool {
         self.has_pods
     }
 

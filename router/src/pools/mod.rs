@@ -414,9 +414,9 @@ fn older_member(mesh: &Mesh) -> Option<PeerId> {
     mesh.older_peers().find(|peer| shares_pools(mesh, *peer))
 }
 
-/// A dead node's entries stay in gossip, and could outlast the tombstones of its pools.
+/// A dead node's entries stay in gossip, and could outlast the tombstones of its pools. In a locked mesh, it may be the only source.
 fn definitions_of(mesh: &Mesh, peers: impl Iterator<Item = PeerId>) -> impl Iterator<Item = (PoolId, Entry)> {
-    let peers = peers.filter(|peer| mesh.is_alive(*peer) && shares_pools(mesh, *peer));
+    let peers = peers.filter(|peer| (mesh.is_alive(*peer) || mesh.trust().enforces()) && shares_pools(mesh, *peer));
     peers.flat_map(|peer| mesh.gossip().entries_of::<PoolDefinitions>(peer))
 }
 

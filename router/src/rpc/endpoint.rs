@@ -172,7 +172,12 @@ impl Rpc {
     /// Also logs the peers that call diagnostic methods.
     fn authorize(&mut self, now: Instant, mesh: &Mesh, peer: PeerId, request: Request) -> Call {
         let row = (self.callers_of)(&request.method);
-        let permission = match row.filter(|row| mesh.gossip().grants(peer, row.access)) {
+        let permission = match row.filter(|row| mesh.gossip().allows(peer, row.access, row.privilege)) {
+            None if mesh.trust().limits_of(peer).is_some() && row.is_some_and(|row| row.diagnostic.is_some()) => {
+                Permission::Declined(
+                    "the calling node lacks the role `inspect`; use an administrator node, or grant it with `meshctl trust certify`",
+                )
+            }
             None => Permission::Forbidden,
             Some(Callers { diagnostic: None, .. }) => Permission::Granted,
             Some(_) => {

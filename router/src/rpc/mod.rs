@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 pub(crate) use self::diagnostics::{is_host_scoped, make_printable};
 pub(crate) use self::endpoint::{Responder, Rpc};
-use crate::membership::Access;
+use crate::membership::{Access, Privilege};
 
 /// The topic of gossip messages.
 pub(crate) const RPC_TOPIC: u16 = 3;
@@ -51,6 +51,7 @@ pub(crate) trait Method {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Callers {
     pub(crate) access: Access,
+    pub(crate) privilege: Option<Privilege>,
     /// The method's name, if `--remote-diagnostics` applies to it.
     pub(crate) diagnostic: Option<&'static str>,
 }
@@ -159,7 +160,7 @@ enum Permission {
     Granted,
     /// The method's row excludes the caller.
     Forbidden,
-    /// `--remote-diagnostics` excludes the caller, for this reason.
+    /// `--remote-diagnostics` or the caller's certificate excludes it, for this reason.
     Declined(&'static str),
 }
 

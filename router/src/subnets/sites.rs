@@ -31,7 +31,7 @@ pub(crate) struct Site {
     /// The value of `--route-site`.
     pub(super) name: Option<String>,
     /// All of `--advertise-route`. A withdrawn prefix stays here, so that it does not pass to another site unnoticed.
-    pub(super) prefixes: Vec<IpNet>,
+    pub(crate) prefixes: Vec<IpNet>,
     /// The prefixes of which some part cannot be reached.
     pub(super) impaired: Vec<IpNet>,
 }

@@ -24,6 +24,7 @@ macro_rules! codes {
 
 codes! {
     PORT_BLOCKED = "port_blocked", "accept the mesh's UDP port in the host firewall";
+    NOT_CERTIFIED = "not_certified", "correct the setting, or have an administrator run `meshctl trust certify`";
     NO_LINK = "no_link", "check that a peer runs and that its UDP port is reachable";
     TCP_FALLBACK_FAILED = "tcp_fallback_failed", "check the TCP listener, and any proxy on the way to it";
     HUB_FULL = "hub_full", "add another publicly reachable member";

@@ -29,6 +29,9 @@ pub struct StatusReport {
     /// The eBPF flow cache; absent if the daemon does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_cache: Option<FlowCacheSummary>,
+    /// Whether members need certificates.
+    #[serde(default)]
+    pub trust: crate::trust::TrustMode,
     /// The TCP fallback; null if the daemon does not report it.
     #[serde(default)]
     pub tcp_fallback: Option<TcpFallback>,
@@ -87,6 +90,7 @@ impl From<Status> for StatusReport {
             node_encryption: None,
             datapath_workers: None,
             flow_cache: None,
+            trust: crate::trust::TrustMode::Open,
             tcp_fallback: None,
             bgp: None,
             vpc_routes: None,

@@ -2,7 +2,8 @@
 
 use super::{Document, schema};
 use crate::{
-    check, connection, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, rotation, service,
+    check, connection, connectivity, credentials, dns, event, flows, health, model, netcheck, policy, rotation,
+    service, trust,
 };
 
 pub(super) fn describe(api: &mut Document) {
@@ -37,6 +38,21 @@ pub(super) fn describe(api: &mut Document) {
     api.post("/v1/clusters/disconnect", "Remove this side of a connection")
         .body::<connection::DisconnectRequest>()
         .returns::<model::Done>();
+    api.get("/v1/trust", "Show administrators, certificates and what they refuse").returns::<trust::TrustReport>();
+    api.post("/v1/trust/change", "Make or plan a signed change")
+        .body::<trust::ChangeRequest>()
+        .returns::<trust::ChangePlan>();
+    api.post("/v1/trust/documents", "Submit signed documents").body::<trust::Documents>().returns::<model::Done>();
+    api.post("/v1/trust/chain", "Fetch the root and the certificates that admit a node")
+        .body::<trust::Subject>()
+        .returns::<trust::Documents>();
+    api.post("/v1/trust/request", "Create this node's request to an issuer")
+        .body::<trust::Subject>()
+        .returns::<trust::SignedDocument>();
+    api.post("/v1/trust/accept", "Follow a root that no administrator has signed")
+        .body::<trust::RootChoice>()
+        .returns::<model::Done>();
+    api.post("/v1/trust/reset", "Discard this node's root and certificates").returns::<model::Done>();
     api.get("/v1/tokens", "List join tokens").returns::<credentials::TokenList>();
     api.post("/v1/tokens", "Create a join token")
         .body::<credentials::TokenOptions>()

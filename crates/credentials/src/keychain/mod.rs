@@ -3,6 +3,7 @@
 //! The caller supplies time, randomness and its view of the peers. After each change it saves [`Keychain::to_saved`] and then applies
 //! [`Keychain::secrets`], [`Keychain::enrollment`] and [`Keychain::statuses`].
 
+mod locked;
 #[cfg(test)]
 mod model_tests;
 mod slot;

@@ -250,3 +250,25 @@ fn the_release_of_a_remembered_peer_is_unknown() {
     rotate(&mut node, &[id(7)], 9);
     assert_eq!(node.too_old(&peers, &[]), [id(1)]);
 }
+
+#[test]
+fn a_locked_mesh_takes_only_signed_keyrings_and_only_administrators_merge_them() {
+    let [mut first, mut second, ..] = two_clusters();
+    rotate(&mut first, &[], 9);
+    let kept = |receiver: &Keychain, signed, merges| {
+        let mut keyrings = first.offer(id(1)).unwrap();
+        receiver.retain_signed(&mut keyrings, &signed, merges, |_| false);
+        keyrings.len()
+    };
+    assert_eq!([BTreeSet::new(), first.digests()].map(|signed| kept(&second, signed, false)), [0, 1]);
+    let mut altered = first.offer(id(1)).unwrap();
+    altered[0].forget(id(0));
+    altered[0].enroll(id(9));
+    second.correct_members(&mut altered, &[id(0), id(1)].into(), |_| false);
+    assert_eq!(altered, first.offer(id(1)).unwrap());
+    let mut relay = second.clone();
+    relay.receive(id(0), first.offer(id(1)).unwrap(), &mut || [0xee; 32]);
+    assert_eq!(relay.digests(), first.digests(), "any member can pass it on");
+    rotate(&mut second, &[], 20);
+    assert_eq!([false, true].map(|merges| kept(&second, first.digests(), merges)), [0, 1]);
+}

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 pub use self::offer::read_connection_input;
-pub(super) use self::offer::token_secret;
+
 use self::table::Connection;
 pub(crate) use self::table::{Table, Usable};
 use super::rotation::State;

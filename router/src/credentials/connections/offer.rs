@@ -15,6 +15,8 @@ use zeroize::Zeroizing;
 use super::{ConnectionError, Table};
 use crate::credentials::tokens::{ISSUER_TIMEOUT, JOINER_TIMEOUT, Step, primary};
 use crate::credentials::{Credentials, joiner};
+use crate::membership::Privilege;
+use crate::node::NodeGone;
 use crate::peering::control::{Exchange, LinkError};
 
 /// The prefixes differ, so that a token of the wrong kind is rejected before it is sent.
@@ -32,16 +34,17 @@ struct Request {
     terms: Option<Terms>,
 }
 
-/// Stands in for the mesh secret in the derivation of a token's key.
-pub(in crate::credentials) fn token_secret(primary: &Secret) -> Secret {
-    Secret::generate(*primary.derive(b"connection tokens v1"))
-}
-
 impl Credentials {
+    /// Stands in for the mesh secret in the derivation of a token's key. In a locked mesh, no other node can derive it.
+    pub(in crate::credentials) async fn token_secret(&self) -> Result<Secret, NodeGone> {
+        let label = [&b"connection tokens v1"[..], &self.tokens.node.token_salt().await?].concat();
+        Ok(Secret::generate(*primary(&self.secrets().await).derive(&label)))
+    }
+
     pub(crate) async fn offer(&self, request: TokenRequest) -> Result<String, ConnectionError> {
         let secrets = self.secrets().await;
         let join = self.tokens.create(&secrets, TokenOptions::new(request, false)).await?;
-        let secret = token_secret(&primary(&secrets));
+        let secret = self.token_secret().await?;
         let token =
             Token::parse(&join.token).and_then(|it| Token::new(&secret, it.issuer(), it.id(), it.addresses().to_vec()));
         Ok(token.map_err(|_| ConnectionError::InvalidToken)?.to_text().replacen(JOIN_PREFIX, PREFIX, 1))
@@ -90,6 +93,11 @@ impl Credentials {
         secret: &Secret,
         terms: Option<Terms>,
     ) -> Result<Profile, JoinReply> {
+        if self.tokens.node.has_privilege(Privilege::Administrator).await != Ok(true) {
+            return Err(JoinReply::Refused(
+                "the token's issuer is no longer an administrator; create another".to_owned(),
+            ));
+        }
         let deadline = Instant::now() + ISSUER_TIMEOUT;
         let ask = |step| self.tokens.ask_issuer(token, secret.mesh_id(), step, deadline);
         let settings = ask(Step::Check).await?.into_parts().0.settings;

@@ -162,6 +162,15 @@ impl ControlEndpoint {
         self.shared.local.revoked.store(Arc::new(revoked));
     }
 
+    pub(crate) fn set_certified(&self, certified: Option<Arc<BTreeSet<PeerId>>>) {
+        self.shared.local.certified.store(certified);
+    }
+
+    /// Whether an identity that has proved a secret needs no certificate or has one.
+    pub(crate) fn is_certified(&self, peer: PeerId, key_id: KeyId) -> bool {
+        self.shared.local.is_certified(peer, key_id)
+    }
+
     /// Starts or stops shedding inbound handshakes.
     pub(crate) fn set_overloaded(&self, is_overloaded: bool) {
         self.shared.is_overloaded.store(is_overloaded, Ordering::Relaxed);
@@ -211,8 +220,14 @@ pub enum EndpointError {
 impl Shared {
     fn new(identity: &Identity, run: Run, secrets: Secrets, events: mpsc::Sender<LinkEvent>) -> Self {
         let secrets = arc_swap::ArcSwap::from_pointee(secrets);
-        let local =
-            Local { key: identity.public_key(), run, secrets, revoked: Default::default(), limiters: Mutex::default() };
+        let local = Local {
+            key: identity.public_key(),
+            run,
+            secrets,
+            revoked: Default::default(),
+            certified: Default::default(),
+            limiters: Mutex::default(),
+        };
         Self {
             local,
             events,

@@ -24,6 +24,7 @@ use super::framing::{FramingError, read_frame, write_frame};
 use super::rate_limit::RateLimiters;
 use super::redirect::Redirect;
 use super::tls::peer_key;
+use crate::membership::connected::is_scope;
 
 /// The TLS alert `no_application_protocol` (RFC 7301, 3.2; RFC 9001, 4.8).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
@@ -235,7 +236,16 @@ pub(super) struct Local {
     pub(super) secrets: arc_swap::ArcSwap<Secrets>,
     /// Identities that are refused whatever secret they prove.
     pub(super) revoked: arc_swap::ArcSwap<BTreeSet<PeerId>>,
+    /// If set, other identities are accepted only with the secret of a connected mesh.
+    pub(super) certified: arc_swap::ArcSwapOption<BTreeSet<PeerId>>,
     pub(super) limiters: Mutex<RateLimiters>,
+}
+
+impl Local {
+    pub(super) fn is_certified(&self, peer: PeerId, key_id: KeyId) -> bool {
+        self.certified.load().as_ref().is_none_or(|all| all.contains(&peer))
+            || self.secrets.load().limit(key_id).is_some_and(is_scope)
+    }
 }
 
 /// An accepted link and its streams.
@@ -400,6 +410,9 @@ pub(super) async fn authenticate_inbound(connection: Connection, local: &Local) 
         let acceptor = Acceptor::new(&secrets, &channel)?;
         let opening = read_frame(&mut receive, admission::MAX_FRAME).await?;
         let (answer, admitted) = acceptor.receive(&opening)?;
+        if !local.is_certified(channel.theirs.peer_id(), admitted.key_id) {
+            return Err(Refused::WrongSecret.into());
+        }
         write_frame(&mut send, &answer).await?;
         Ok::<_, LinkError>((send, receive, admitted))
     };

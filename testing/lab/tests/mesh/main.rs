@@ -24,6 +24,7 @@ mod faults;
 mod hub;
 mod join_work;
 mod links;
+mod locked;
 mod loss;
 mod nat;
 mod netcheck;

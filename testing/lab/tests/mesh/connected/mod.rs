@@ -16,7 +16,7 @@ use crate::support::{wait_until, wait_until_healthy};
 const PORT: u16 = 7000;
 
 /// Gives each group of hosts its own cluster name, secret and ring, and starts them. All have the default ranges.
-fn meshes(mut builder: Builder, groups: &[(&str, &[u16])]) -> Lab {
+pub(crate) fn meshes(mut builder: Builder, groups: &[(&str, &[u16])]) -> Lab {
     for (name, hosts) in groups {
         let first = meshwork_lab::topology::HostNumber::new(hosts[0]).unwrap().address4().to_string();
         for &host in *hosts {
@@ -34,7 +34,7 @@ fn meshes(mut builder: Builder, groups: &[(&str, &[u16])]) -> Lab {
 }
 
 /// The addresses that a pod gets for a name, IPv4 first.
-fn resolve(from: &Pod, name: &str) -> Vec<IpAddr> {
+pub(crate) fn resolve(from: &Pod, name: &str) -> Vec<IpAddr> {
     let answer = from.exec(["dig", "+short", "+time=1", "+tries=1", "@169.254.67.53", name, "A", name, "AAAA"]);
     answer.unwrap_or_default().lines().flat_map(str::parse).collect()
 }
@@ -61,7 +61,7 @@ fn source_at(from: &Pod, to: &Pod, address: IpAddr) -> Option<IpAddr> {
 }
 
 /// Each reaches the other by name in both families, and arrives from the address that its own name has there.
-fn reach_each_other(one: &Pod, other: &Pod) {
+pub(crate) fn reach_each_other(one: &Pod, other: &Pod) {
     for (from, to) in [(one, other), (other, one)] {
         for (address, source) in addresses_of(to, from).into_iter().zip(addresses_of(from, to)) {
             wait_until(&format!("{} to reach {address} as {source}", from.name()), || {
