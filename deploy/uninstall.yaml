@@ -1,7 +1,7 @@
 # Removes Meshwork's links, routes, rules and files from every node. Pods lose their network. Apply it after
 # `kubectl delete -f meshwork.yaml`. Once the DaemonSet is ready, delete this manifest too, or it will keep purging nodes.
 #
-# The Secret and ConfigMaps are listed so that they are deleted with it. Helm keeps them, and a reinstall would wait for the old ring.
+# The Secrets and ConfigMaps are listed so that they are deleted with it. Helm keeps them, and a reinstall would wait for the old ring.
 apiVersion: v1
 kind: Secret
 metadata: { name: meshwork, namespace: kube-system }
@@ -13,6 +13,14 @@ metadata: { name: meshwork-ring, namespace: kube-system }
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: meshwork-addresses, namespace: kube-system }
+---
+apiVersion: v1
+kind: Secret
+metadata: { name: meshwork-issuer, namespace: kube-system }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: meshwork-trust, namespace: kube-system }
 ---
 apiVersion: apps/v1
 kind: DaemonSet

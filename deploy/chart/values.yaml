@@ -17,8 +17,17 @@ cni:
 # `--set-file join=FILE`. An invitation works too.
 join: ""
 
+# Give each node a certificate, so that a stolen worker cannot administer the mesh; see docs/guides/locked-clusters.md.
+trust:
+  enabled: false
+  # Only report what certificates would refuse. Otherwise they are enforced as soon as that cuts off no node.
+  audit: false
+  # Nodes with this label, whatever its value, run the issuer and administer the mesh. It must be under node-role.kubernetes.io
+  # or node-restriction.kubernetes.io, which kubelets cannot set.
+  nodeLabel: node-role.kubernetes.io/control-plane
+
 # Create ServiceImports and EndpointSlices for exported Services (requires the Multi-Cluster Services API). DNS works without
-# them. This lets every node modify EndpointSlices, and therefore redirect any Service in the cluster.
+# them. Without trust.enabled, this lets every node modify EndpointSlices, and therefore redirect any Service in the cluster.
 imports: false
 
 # Environment variables for meshd on every node. A change rolls the pods. For example:

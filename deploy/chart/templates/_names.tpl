@@ -66,6 +66,10 @@ allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, seccompProfile: {
 {{- if eq (toString (.Values.cni).enabled) "false" }}true{{ end -}}
 {{- end -}}
 
+{{- define "is-locked" -}}
+{{- if (.Values.trust).enabled }}true{{ end -}}
+{{- end -}}
+
 {{- define "enforces-policy" -}}
 {{- if and .Values.policy.enabled (not (include "is-add-on" .)) }}true{{ end -}}
 {{- end -}}

@@ -31,7 +31,10 @@ rules:
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceexports/status], verbs: [patch] }
 # Notice when that API is installed, without polling.
 - { apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch] }
-{{- if .Values.imports }}
+{{- if and .Values.imports (include "is-locked" .) }}
+# The issuer writes them. The leader's watch must not fail before the rollout has replaced its pod.
+- { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, watch] }
+{{- else if .Values.imports }}
 # Create ServiceImports and their EndpointSlices.
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [list, watch, create, patch, delete] }
 - { apiGroups: [multicluster.x-k8s.io], resources: [serviceimports/status], verbs: [patch] }
@@ -70,6 +73,9 @@ rules:
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-ring], verbs: [get, list, watch, update, patch, create] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-addresses], verbs: [get, list, watch, update, patch, create] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork], verbs: [get, list, watch] }
+{{- if include "is-locked" . }}
+- { apiGroups: [""], resources: [configmaps], resourceNames: [meshwork-trust], verbs: [get, list, watch] }
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -43,6 +43,10 @@ spec:
       ['labels', 'annotations'].all(field, [variables.new, variables.old].all(one, dyn(one.metadata[?field].orValue({})).all(key,
       variables.new.metadata[?field][?key] == variables.old.metadata[?field][?key] ||
       variables.isCreation && key.matches('^(app[.]kubernetes[.]io|(meta[.])?helm[.]sh)/') ||
+      {{- if include "is-locked" . }}
+      variables.isNode && field == 'annotations' && key == 'meshwork/certificate-request' &&
+      size(variables.new.metadata[?field][?key].orValue('')) <= 1024 ||
+      {{- end }}
       variables.isNode && field == 'labels' && key == 'meshwork/full-node' &&
       variables.new.metadata[?field][?key].orValue(one.metadata.uid) == one.metadata.uid)))
   # Kubernetes would fill a Secret of another type with the token of any service account.
@@ -54,7 +58,7 @@ spec:
     reason: Forbidden
     expression: >-
       !variables.isNode ||
-      request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([request.name]) == [request.name]
+      request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([{{ if not (include "is-locked" .) }}request.name{{ end }}]) == [request.name]
   - message: a Meshwork node may change only the condition NetworkUnavailable
     reason: Forbidden
     expression: >-
@@ -85,6 +89,14 @@ spec:
       key == 'join' && variables.data[key] == '' ||
       key == 'accepted' && variables.oldData[?key].orValue('') != '' ||
       key == 'cluster-secrets' && variables.oldData[?key].orValue('W10=') != 'W10=')
+  {{- if include "is-locked" . }}
+  - message: a Meshwork node may not change the filled Secret of a locked cluster
+    reason: Forbidden
+    expression: "!variables.isSecret || !('secret' in variables.oldData) || variables.isJoining || size(variables.changed) == 0"
+  - message: a Meshwork node may not change the pod network of a locked cluster
+    reason: Forbidden
+    expression: variables.isNode || request.name != 'meshwork-ring' || !('network' in variables.oldData && 'network' in variables.changed)
+  {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -111,4 +123,6 @@ metadata:
   labels: {{- include "labels" . | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: meshwork-restore }
 subjects: [{ kind: ServiceAccount, name: meshwork, namespace: {{ .Release.Namespace }} }]
+{{- else if include "is-locked" . }}
+{{- fail "trust.enabled needs the admission policy, which ties each node to its name; use Kubernetes 1.30 or later and admissionPolicy=true" }}
 {{- end }}

@@ -52,7 +52,9 @@ spec:
         {{- if include "is-add-on" . }}
         - { name: MESH_CLUSTER_ADD_ON, value: "true" }
         {{- end }}
-        {{- if .Values.imports }}
+        {{- if include "is-locked" . }}
+        - { name: MESH_CLUSTER_LOCKED, value: "true" }
+        {{- else if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
         {{- with (.Values.tcpFallback).proxySecret }}
@@ -206,7 +208,9 @@ spec:
         {{- if include "is-add-on" . }}
         - { name: MESH_CLUSTER_ADD_ON, value: "true" }
         {{- end }}
-        {{- if .Values.imports }}
+        {{- if include "is-locked" . }}
+        - { name: MESH_CLUSTER_LOCKED, value: "true" }
+        {{- else if .Values.imports }}
         - { name: MESH_CLUSTER_IMPORTS, value: "true" }
         {{- end }}
         securityContext: *files

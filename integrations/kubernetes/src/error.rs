@@ -103,6 +103,9 @@ pub(crate) enum ClusterError {
         /// Its error output.
         cause: String,
     },
+    /// Certification failed.
+    #[error(transparent)]
+    Trust(#[from] crate::trust::TrustError),
     /// A kernel object could not be listed or removed.
     #[error(transparent)]
     Kernel(#[from] meshwork_sys::Error),

@@ -1,8 +1,10 @@
 //! Command-line options. The manifest sets them through environment variables.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use ipnet::IpNet;
 use meshwork_logging::LogFormat;
 
 /// Command-line options.
@@ -49,6 +51,8 @@ pub(crate) enum Command {
     Elect(ElectArgs),
     /// Continuously synchronize peers, node status and Services between meshd and Kubernetes
     Follow(FollowArgs),
+    /// Lock the mesh, certify the Nodes and revoke deleted ones (run on one trusted node)
+    Issuer(IssuerArgs),
     /// Hand over this node's address blocks if the Node is being deleted (run before meshd stops)
     Leave(LeaveArgs),
     /// Let mesh-npc reach a meshd of an earlier release, which serves no restricted socket (run before mesh-npc starts)
@@ -104,6 +108,10 @@ pub(crate) struct PrepareArgs {
     /// installed the cluster]
     #[arg(long, env = ACCESS_VARIABLE, value_name = "MODE", value_enum)]
     pub(crate) namespace_access: Option<AccessMode>,
+
+    /// Have this node certified by the cluster's issuer
+    #[arg(long, env = "MESH_CLUSTER_LOCKED", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) locked: bool,
 }
 
 /// The variable of `--namespace-access`, which the manifest takes from the ConfigMap `meshwork`.
@@ -148,7 +156,7 @@ pub(crate) struct FollowArgs {
     pub(crate) add_on: bool,
     /// Leave new pods on flannel or Weave Net, whose pod CIDR this is, until the Node is labelled meshwork/migrated=true
     #[arg(long, env = "MESHD_MIGRATE_FROM", value_name = "CIDR", value_delimiter = ',')]
-    pub(crate) migrate_from: Vec<ipnet::IpNet>,
+    pub(crate) migrate_from: Vec<IpNet>,
     /// Cache Namespace annotations here, so that pods can start after a reboot during an API server outage
     #[arg(long, env = "MESH_CLUSTER_CACHE_DIR", value_name = "DIRECTORY")]
     pub(crate) cache_dir: Option<PathBuf>,
@@ -156,6 +164,47 @@ pub(crate) struct FollowArgs {
     /// Keep copies of the mesh's Secret and ConfigMaps here; `prepare` looks in object-copies in the state directory
     #[arg(long, env = "MESH_CLUSTER_COPIES_DIR", value_name = "DIRECTORY")]
     pub(crate) copies_dir: Option<PathBuf>,
+
+    /// Have this node certified by the cluster's issuer
+    #[arg(long, env = "MESH_CLUSTER_LOCKED", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) locked: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct IssuerArgs {
+    #[command(flatten)]
+    pub(crate) place: NodeArgs,
+
+    /// Control socket of the daemon
+    #[arg(long, env = "MESHD_SOCKET", value_name = "PATH", default_value = meshwork_api::model::DEFAULT_SOCKET)]
+    pub(crate) socket: PathBuf,
+
+    /// Make the Nodes with this label administrators; kubelets must be unable to set it
+    #[arg(
+        long,
+        env = "MESH_CLUSTER_NODE_LABEL",
+        value_name = "KEY",
+        default_value = "node-role.kubernetes.io/control-plane"
+    )]
+    pub(crate) node_label: String,
+
+    /// Only report what certificates would refuse
+    #[arg(long, env = "MESH_CLUSTER_AUDIT", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) audit: bool,
+
+    /// Let every node advertise this subnet
+    #[arg(long, env = "MESHD_ADVERTISE_ROUTE", value_name = "CIDR", value_delimiter = ',', value_parser = prefix)]
+    pub(crate) route: Vec<IpNet>,
+
+    /// Create ServiceImports and EndpointSlices for exported Services (requires the Multi-Cluster Services API)
+    #[arg(long, env = "MESH_CLUSTER_IMPORTS", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) imports: bool,
+}
+
+/// Accepts a single address too, as the daemon does.
+fn prefix(text: &str) -> Result<IpNet, &'static str> {
+    let parsed = text.trim().parse().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
+    parsed.map_err(|_| "expected an IP address or a CIDR such as 192.0.2.0/24")
 }
 
 #[derive(Debug, Args)]

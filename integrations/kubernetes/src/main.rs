@@ -10,6 +10,7 @@
 //! - [`reconcile`]: maintains dial targets, removes deleted nodes and reports readiness
 //! - [`objects`] and [`founding`]: restore an emptied Secret or ConfigMap, and make new nodes wait for that
 //! - [`rebuilt`]: sets aside the state of another cluster
+//! - [`trust`]: certifies and revokes the nodes of a locked cluster
 //! - [`room`]: keeps a rollout from evicting pods
 //! - [`annotations`]: passes Pod and Namespace annotations to the CNI plugin
 //! - [`external_pods`]: reports the pods of another CNI in add-on mode
@@ -45,6 +46,7 @@ mod room;
 mod secret;
 mod services;
 mod token;
+mod trust;
 mod uninstall;
 
 use std::path::Path;
@@ -84,6 +86,9 @@ fn run(flags: Flags) -> Result<(), ClusterError> {
             Command::Prepare(args) => prepare::prepare(&connect(server()?).await?, &args).await,
             Command::Elect(args) => elect::answer(connect(server()?).await?.client, &args).await,
             Command::Follow(args) => reconcile::run(connect(server()?).await?, Monitor::new(&server()?), args).await,
+            Command::Issuer(args) => {
+                trust::issuer::run(connect(server()?).await?.client, Monitor::new(&server()?), args).await
+            }
             Command::Leave(args) => leave::leave(connect(server()?).await?.client, &args).await,
             Command::LinkSocket(args) => link_socket::link(&args),
             Command::Probe(args) => migration::probe::run(&args).await,

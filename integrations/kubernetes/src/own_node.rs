@@ -12,6 +12,7 @@ use tokio::sync::watch;
 const FIELDS: &[&str] = &[
     "metadata.uid",
     "metadata.labels",
+    "metadata.annotations.meshwork/certificate-request",
     "metadata.deletionTimestamp",
     "spec.taints.key",
     "status.allocatable",

@@ -26,7 +26,7 @@ use crate::error::{ClusterError, has_code};
 use crate::files::{PRIVATE, PROGRAM, PUBLIC, put, remove};
 use crate::flags::{AccessMode, NodeArgs, PrepareArgs};
 use crate::secret::{self, Secrets};
-use crate::{founding, network, objects, pod_network, rebuilt};
+use crate::{founding, network, objects, pod_network, rebuilt, trust};
 
 /// File name of the primary secret.
 const USED: &str = "secret";
@@ -181,7 +181,14 @@ async fn fetch_with_retries(client: &Client, args: &PrepareArgs, cache: &DiskCac
 /// Reads the settings from the cluster and writes the secret files.
 async fn fetch(client: Client, args: &PrepareArgs, cache: &DiskCache) -> Result<Prepared, ClusterError> {
     let (place, cluster_uid) = (&args.place, cluster_uid(client.clone()).await?);
-    rebuilt::adopt(&args.state_dir, &cache.path(), &args.settings.with_file_name("meshd.sock"), &cluster_uid)?;
+    let socket = args.settings.with_file_name("meshd.sock");
+    rebuilt::adopt(&args.state_dir, &cache.path(), &socket, &cluster_uid)?;
+    if args.locked {
+        rebuilt::bind_to_node(&args.state_dir, &socket, &cluster_uid, &node_uid(&client, place).await?)?;
+        trust::node::pin_root(&client, &place.namespace, &args.state_dir, &socket).await?;
+    } else {
+        remove(&args.state_dir.join(rebuilt::CERTIFIED_NODE))?;
+    }
     objects::restore_for_start(&client, &place.namespace, &args.state_dir).await?;
     if !args.state_dir.join(USED).exists() {
         founding::disclaim(&client, &place.node).await?;

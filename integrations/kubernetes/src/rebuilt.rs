@@ -9,9 +9,13 @@ use serde_json::Value;
 use crate::error::ClusterError;
 use crate::files::{PUBLIC, put, remove};
 use crate::objects::COPIES;
+use crate::trust::TrustError;
 
 /// The file with the UID of the cluster that the state directory belongs to.
 const OWNER: &str = "cluster-uid";
+
+/// In a locked cluster, the file with the UIDs of the cluster and the Node that the identity belongs to.
+pub(crate) const CERTIFIED_NODE: &str = "certified-node";
 
 /// The directory for the state of the last cluster.
 const PREVIOUS: &str = "previous-cluster";
@@ -34,6 +38,22 @@ pub(crate) fn adopt(state_dir: &Path, cache: &Path, socket: &Path, uid: &str) ->
     put(&owner, uid.as_bytes(), PUBLIC).map(drop)
 }
 
+/// Makes a host whose Node was deleted and created again start afresh, because the issuer revokes its identity.
+pub(crate) fn bind_to_node(state_dir: &Path, socket: &Path, cluster: &str, node: &str) -> Result<(), ClusterError> {
+    let (path, current) = (state_dir.join(CERTIFIED_NODE), format!("{cluster} {node}"));
+    // The state of another cluster has been set aside already.
+    if let Some(former) = fs::read_to_string(&path).ok().filter(|it| it.starts_with(cluster) && *it != current) {
+        if UnixStream::connect(socket).is_ok() {
+            return Err(TrustError::Recreated.into());
+        }
+        set_aside(state_dir, &former)?;
+        tracing::warn!(
+            "this host's Node was deleted and created again; set its state aside and starting with a new identity"
+        );
+    }
+    put(&path, current.as_bytes(), PUBLIC).map(drop)
+}
+
 /// Earlier releases recorded the UID only there. The cache itself refuses to load in another cluster.
 fn cached_uid(cache: &Path) -> Option<String> {
     let snapshot: Value = serde_json::from_slice(&fs::read(cache).ok()?).ok()?;
@@ -51,7 +71,7 @@ fn set_aside(state_dir: &Path, uid: &str) -> Result<(), ClusterError> {
     for directory in [state_dir, &state_dir.join(COPIES)] {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let (path, name) = (entry.path(), entry.file_name());
-            if !path.is_dir() && name != OWNER && name != HOST_FILE {
+            if !path.is_dir() && name != OWNER && name != HOST_FILE && name != CERTIFIED_NODE {
                 fs::rename(&path, previous.join(name)).map_err(|source| ClusterError::File { path, source })?;
             }
         }

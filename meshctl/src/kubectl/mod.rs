@@ -3,6 +3,7 @@
 //! The binary acts as this plugin when it is invoked as `kubectl-meshwork`. It uses `kubectl exec` to reach each node's
 //! pod.
 
+mod administrators;
 mod connection;
 mod coredns;
 mod discovery;
@@ -68,6 +69,8 @@ const USAGE: &str = "Usage: kubectl meshwork [--context CONTEXT] [--kubeconfig F
     These options may also follow the command.\n\
     --namespace is where Meshwork is installed [default: that in the ClusterRoleBinding meshwork].";
 
+const NEEDS_NODE: &str = "runs on one node; put --node NODE before the command";
+
 /// The plugin's command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Invocation {
@@ -87,6 +90,7 @@ struct NodePod {
     namespace: String,
     pod: String,
     ready: bool,
+    is_locked: bool,
 }
 
 /// Runs the plugin. Exits with 1 if the command fails on any node.
@@ -119,14 +123,23 @@ pub(crate) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
         (cli::Command::Cluster { command: ClusterCommand::Offer(arguments) }, _) => {
             connection::run(&invocation, &[], |local, _| offer(&cli.global, local, arguments))
         }
-        // Any node can manage the mesh's credentials.
+        // One node manages the mesh's credentials.
         (cli::Command::Token(_) | cli::Command::Secret { .. }, None) => run_on_one(&invocation),
         // One node directs the test on all others.
         (cli::Command::Check { command: CheckCommand::Connectivity(_) }, None) => run_on_one(&invocation),
-        // Any node can create the invitation or run the trace.
+        // One node creates the invitation or runs the trace.
         (cli::Command::Cluster { command: ClusterCommand::Invite(_) } | cli::Command::Trace(_), None) => {
             run_on_one(&invocation)
         }
+        (_, None) if invocation.is_command("trust", "status") => run_on_one(&invocation),
+        (_, None) if invocation.needs_administrator() => match invocation.any_pod() {
+            // In an open mesh, the choice could fall on the very node that is to be revoked.
+            Ok(pod) if !pod.is_locked => {
+                eprintln!("`{}` {NEEDS_NODE}\n\n{USAGE}", invocation.arguments.join(" "));
+                return super::USAGE.into();
+            }
+            pod => pod.and_then(|pod| relay(&mut invocation.in_pod(&pod, &invocation.arguments), to_stdout)),
+        },
         (_, None) => run_on_all(&invocation, cli.global.output),
         (_, Some(_)) => run_on_one(&invocation),
     };
@@ -183,8 +196,9 @@ impl Invocation {
             {
                 Ok(invocation)
             }
+            Some(_) if invocation.needs_administrator() || invocation.is_command("trust", "status") => Ok(invocation),
             Some(_) if invocation.node.is_none() && !invocation.is_read_only() => {
-                bail!("`{typed}` runs on one node; put --node NODE before the command")
+                bail!("`{typed}` {NEEDS_NODE}")
             }
             Some(_) => Ok(invocation),
         }
@@ -265,11 +279,6 @@ impl Invocation {
         }
         Ok(pods)
     }
-
-    /// The first ready pod, or else the first running one.
-    fn any_pod(&self) -> anyhow::Result<NodePod> {
-        self.pods()?.into_iter().min_by_key(|pod| !pod.ready).context("no running meshd pod was found")
-    }
 }
 
 /// Whether the option belongs to the `meshctl` command that `words` begin, or follows `--`.
@@ -293,6 +302,7 @@ fn running<'a>(pods: impl IntoIterator<Item = &'a Value>) -> Vec<NodePod> {
             namespace: text(&pod["metadata"]["namespace"]),
             pod: text(&pod["metadata"]["name"]),
             ready: is_ready(pod),
+            is_locked: administrators::is_locked(pod),
         })
         .collect();
     pods.sort_by(|one, other| (&one.node, other.ready).cmp(&(&other.node, one.ready)));
@@ -363,6 +373,7 @@ mod tests {
         assert!(
             read("ipam -o json check").is_ok() && read("ipam -o json trust").is_err() && read("events -w").is_err()
         );
+        assert!(read("trust status").is_ok() && read("peer revoke n2").is_ok() && read("trust reset").is_err());
         for wrong in ["", "drain", "ipam trust", "dns add a 10.0.0.1", "events --watch", "--node", "--node n1"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }

@@ -31,6 +31,8 @@ pub(super) struct Sources {
     pub(super) faults: Vec<(Code, watch::Receiver<Option<String>>)>,
     /// Why the pod must turn unready.
     pub(super) making_way: watch::Receiver<Option<String>>,
+    /// A warning, because the daemon itself reports a missing certificate as a fault.
+    pub(super) certification: watch::Receiver<Option<String>>,
     pub(super) secrets: watch::Receiver<Findings>,
     pub(super) overflows: Overflows,
 }
@@ -42,7 +44,7 @@ pub(super) async fn report(
     place: NodeArgs,
     cni: CniDirectories,
     socket: PathBuf,
-    Sources { faults, making_way, secrets, overflows }: Sources,
+    Sources { faults, making_way, certification, secrets, overflows }: Sources,
     gate: Gate,
 ) {
     let (path, marker) = (Health::sidecar_report(&socket), socket.with_file_name(CACHED_REVISION));
@@ -71,6 +73,7 @@ pub(super) async fn report(
         let mut findings = secrets.borrow().clone();
         findings.warnings.extend(access_warning(&socket).into_iter().chain(overflows.warnings()));
         findings.warnings.extend(admission.borrow().map(str::to_owned));
+        findings.warnings.extend(certification.borrow().clone());
         found.extend(findings.faults.into_iter().map(|text| (code::STORED_SECRET_MISMATCH, text)));
         let has_problems = health.blocks_rollout || !found.is_empty() || !findings.warnings.is_empty();
         let mut report = SidecarReport::default();

@@ -17,7 +17,7 @@ pub(crate) mod condition;
 mod health;
 mod nodes;
 mod report;
-mod rotation;
+pub(crate) mod rotation;
 mod settings;
 mod stored_secrets;
 
@@ -52,7 +52,7 @@ use crate::objects::Object;
 use crate::objects::keeper::{DaemonState, Keeper};
 use crate::overflows::{Overflows, Source};
 use crate::own_node::OwnNode;
-use crate::{leave, room, services};
+use crate::{leave, room, services, trust};
 
 /// Interval between passes. A Node change triggers one immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -109,23 +109,28 @@ pub(crate) async fn run(connection: Connection, monitor: Monitor, args: FollowAr
     ring.watch();
     let outputs = annotations::Outputs { ledger: addresses.feed.clone(), ..Default::default() };
     let (state, findings): (watch::Sender<DaemonState>, watch::Sender<Findings>) = Default::default();
-    let [making_way, label_fault] = <[watch::Sender<_>; 2]>::default();
+    let [making_way, label_fault, certification] = <[watch::Sender<_>; 3]>::default();
     let objects = [&outputs.ledger_fault, &secret.fault, &ring.fault, &addresses.fault];
     let others = [(code::ANNOTATIONS_UNWRITABLE, &outputs.fault), (code::NODE_LABEL_UNWRITABLE, &label_fault)];
     let faults = objects.into_iter().map(|fault| (code::OBJECT_NOT_RESTORED, fault)).chain(others);
     let sources = health::Sources {
         faults: faults.map(|(code, fault)| (code, fault.subscribe())).collect(),
         making_way: making_way.subscribe(),
+        certification: certification.subscribe(),
         secrets: findings.subscribe(),
         overflows: outputs.overflows.clone(),
     };
     let (namespace, observed) = (args.place.namespace.clone(), secret.feed.observed.subscribe());
-    let rotations = rotation::follow(client.clone(), namespace, daemon.clone(), state.subscribe(), observed, findings);
+    let rotations =
+        rotation::follow(client.clone(), namespace, daemon.clone(), state.subscribe(), observed, findings, args.locked);
     meshwork_supervisor::spawn("Secret updater", rotations);
     for keeper in [secret, ring, addresses] {
         meshwork_supervisor::spawn("mesh object keeper", keeper.run(state.subscribe()));
     }
     let (own, usage) = (OwnNode::watch(client.clone(), &monitor, &args.place.node), outputs.usage.subscribe());
+    if args.locked {
+        trust::node::start(client, &monitor, &args.place.namespace, own.clone(), daemon.clone(), certification);
+    }
     let cancellation = leave::cancel_with_deletion(own.clone(), daemon.clone(), args.socket.clone());
     meshwork_supervisor::spawn("drain cancellation", cancellation);
     let room = room::run(client.clone(), own.clone(), args.place.clone(), usage, [making_way, label_fault]);

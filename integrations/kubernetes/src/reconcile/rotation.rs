@@ -1,6 +1,6 @@
 //! Copies rotated secrets from the daemon to the cluster's Secret, from which new nodes get theirs.
 //!
-//! Every node tries. [`super::stored_secrets`] decides what to write.
+//! Every node tries, or in a locked cluster the issuer. [`super::stored_secrets`] decides what to write.
 
 use std::time::Duration;
 
@@ -25,6 +25,26 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// The limit while something is reported, so that the report ends soon after its cause.
 const MAX_PAUSE_WITH_FINDINGS: Duration = Duration::from_secs(60);
 
+const NOT_STORED: &str =
+    "the Secret meshwork lacks the rotated secret, so new nodes cannot join yet; check the Deployment meshwork-issuer";
+
+/// The issuer's task. It polls, because a cluster has only one. Never returns.
+pub(crate) async fn store_for_all(client: Client, namespace: String, daemon: Daemon) {
+    let (secrets, mut tracker) = (Api::<SecretObject>::namespaced(client, &namespace), Tracker::default());
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let daemon = daemon.clone();
+        let Ok(Some((exported, rotation))) = spawn_blocking(move || read(&daemon)).await else { continue };
+        tracker.observe(&exported, rotation.revoked.iter().map(|peer| peer.id).collect());
+        match timeout(API_SERVER_TIMEOUT, store(&secrets, &tracker, &exported, false)).await {
+            // The nodes report the findings.
+            Ok(Ok(Some(object))) => drop(tracker.stored(&object, &exported)),
+            Ok(Err(error)) if !error.is_outage() => tracing::warn!(%error, "cannot keep the Secret current; retrying"),
+            _ => {}
+        }
+    }
+}
+
 /// Never returns. Reads the Secret when it or the daemon's state changes, and then at growing intervals.
 pub(super) async fn follow(
     client: Client,
@@ -33,6 +53,7 @@ pub(super) async fn follow(
     mut state: watch::Receiver<DaemonState>,
     mut observed: watch::Receiver<Observed>,
     findings: watch::Sender<Findings>,
+    is_read_only: bool,
 ) {
     let (secrets, mut tracker) = (Api::<SecretObject>::namespaced(client, &namespace), Tracker::default());
     let (mut pause, mut stored, mut has_warned) = (MAX_PAUSE, None, false);
@@ -51,10 +72,14 @@ pub(super) async fn follow(
         tracker.observe(&exported, rotation.revoked.iter().map(|peer| peer.id).collect());
         let is_due =
             exported.secrets.iter().any(|shared| !shared.replaces.is_empty()) && stored.as_ref() != Some(&exported);
-        match timeout(API_SERVER_TIMEOUT, store(&secrets, &tracker, &exported)).await {
+        match timeout(API_SERVER_TIMEOUT, store(&secrets, &tracker, &exported, is_read_only)).await {
             Ok(Ok(Some(object))) => {
                 findings.send_replace(tracker.stored(&object, &exported));
                 (stored, has_warned) = (Some(exported), false);
+                continue;
+            }
+            Ok(Ok(None)) if is_read_only => {
+                findings.send_replace(Findings { faults: Vec::new(), warnings: vec![NOT_STORED.to_owned()] });
                 continue;
             }
             Ok(Err(error)) if is_due => {
@@ -83,16 +108,17 @@ fn read(daemon: &Daemon) -> Option<(ExportedSecrets, Rotation)> {
     (rotation.key_id == format!("{primary:08x}")).then_some((exported, rotation))
 }
 
-/// Returns the Secret's contents, or `None` after a concurrent write.
+/// Returns the Secret's contents, or `None` after a concurrent write or if the write is left to the issuer.
 async fn store(
     secrets: &Api<SecretObject>,
     tracker: &Tracker,
     exported: &ExportedSecrets,
+    is_read_only: bool,
 ) -> Result<Option<SecretObject>, ClusterError> {
     let found = secrets.get(SECRET).await.map_err(ClusterError::request("get Secret meshwork"))?;
     let next = tracker.updated(&found, exported);
     if next != found {
-        if !replace(secrets, &next).await? {
+        if is_read_only || !replace(secrets, &next).await? {
             return Ok(None);
         }
         tracing::info!(name = SECRET, "stored the rotated secret");

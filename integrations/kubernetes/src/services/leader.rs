@@ -28,13 +28,21 @@ const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The field manager for server-side apply.
 pub(super) const FIELD_MANAGER: &str = "meshwork";
 
-/// Runs the tasks whenever this node is the leader. Never returns.
-pub(super) async fn run(client: Client, daemon: Daemon, cache: Arc<WatchCache>, imports: bool) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Duty {
+    ConditionsOnly,
+    ImportAsLeader,
+    ImportAlways,
+}
+
+/// Runs the tasks whenever they fall to this process. Never returns.
+pub(super) async fn run(client: Client, daemon: Daemon, cache: Arc<WatchCache>, duty: Duty) {
+    let imports = duty != Duty::ConditionsOnly;
     let (mut meshd, mut importer) = (DaemonClient::new(daemon), None);
     loop {
         let has_exports = cache.facts().exports.all().next().is_some();
         if has_exports || imports {
-            let poll = poll(&client, &mut meshd, &cache, imports.then_some(&mut importer));
+            let poll = poll(&client, &mut meshd, &cache, duty, imports.then_some(&mut importer));
             // The next pass retries after an error or timeout.
             if let Ok(Err(error)) = tokio::time::timeout(API_SERVER_TIMEOUT, poll).await {
                 tracing::debug!(error, "failed to update ServiceExports or ServiceImports; retrying");
@@ -48,9 +56,10 @@ async fn poll(
     client: &Client,
     meshd: &mut DaemonClient,
     cache: &WatchCache,
+    duty: Duty,
     importer: Option<&mut Option<Importer>>,
 ) -> Result<(), String> {
-    if !meshd.is_leader().await.map_err(|error| error.to_string())? {
+    if duty != Duty::ImportAlways && !meshd.is_leader().await.map_err(|error| error.to_string())? {
         // This stops its watches.
         drop(importer.and_then(Option::take));
         return Ok(());

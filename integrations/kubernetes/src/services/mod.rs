@@ -36,6 +36,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::daemon_client::DaemonClient;
 use self::exports::Exports;
+use self::leader::Duty;
 use self::publisher::ExportPublisher;
 use self::slices::SERVICE_NAME;
 use crate::error::has_code;
@@ -99,6 +100,12 @@ impl WatchState {
 }
 
 impl WatchCache {
+    fn new(node: &str, monitor: Monitor) -> Self {
+        let facts =
+            WatchState { exports: Exports::of_node(node), has_services: false, has_exports: false, has_slices: false };
+        Self { facts: Mutex::new(facts), changed: Notify::new(), monitor, definitions: Definitions::default() }
+    }
+
     /// Watches a kind of the Multi-Cluster Services API, which may be installed at any time.
     fn watch_optional(&self, client: &Client, kind: &str) -> Watch {
         let [preferred, older] =
@@ -129,14 +136,7 @@ pub(crate) async fn share(
     imports: bool,
     overflows: Overflows,
 ) {
-    let facts =
-        WatchState { exports: Exports::of_node(&node), has_services: false, has_exports: false, has_slices: false };
-    let cache = Arc::new(WatchCache {
-        facts: Mutex::new(facts),
-        changed: Notify::new(),
-        monitor,
-        definitions: Definitions::default(),
-    });
+    let cache = Arc::new(WatchCache::new(&node, monitor));
     let demand = Demand::default();
     let (listener, services) = (Arc::clone(&cache), Api::<Service>::all(client.clone()));
     meshwork_supervisor::spawn(
@@ -155,7 +155,12 @@ pub(crate) async fn share(
     meshwork_supervisor::spawn("ServiceExport watch", watch_exports(client.clone(), Arc::clone(&cache)));
     meshwork_supervisor::spawn(
         "service importer",
-        leader::run(client.clone(), daemon.clone(), Arc::clone(&cache), imports),
+        leader::run(
+            client.clone(),
+            daemon.clone(),
+            Arc::clone(&cache),
+            if imports { Duty::ImportAsLeader } else { Duty::ConditionsOnly },
+        ),
     );
     let (mut watch, mut publisher) = (SliceWatch::default(), ExportPublisher::new(daemon, overflows));
     loop {
@@ -167,6 +172,13 @@ pub(crate) async fn share(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
+}
+
+/// Only imports, whoever leads. The issuer of a locked cluster does this in place of the nodes. Never returns.
+pub(crate) async fn import(client: Client, monitor: Monitor, daemon: Daemon) {
+    let cache = Arc::new(WatchCache::new("", monitor));
+    let definitions = cache.definitions.maintain(client.clone(), &cache.monitor, |name| name.ends_with(GROUP));
+    tokio::join!(definitions, leader::run(client, daemon, Arc::clone(&cache), Duty::ImportAlways));
 }
 
 async fn watch_exports(client: Client, cache: Arc<WatchCache>) {

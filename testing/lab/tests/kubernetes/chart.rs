@@ -37,6 +37,15 @@ fn a_misspelt_value_is_refused_and_a_changed_setting_changes_the_pods() {
 }
 
 #[test]
+fn locking_needs_the_admission_policy_and_a_label_that_kubelets_cannot_set() {
+    let locked = |value| render(&format!("trust.enabled=true,{value}"));
+    assert!(locked("trust.nodeLabel=node-restriction.kubernetes.io/meshwork").unwrap().contains("meshwork-issuer"));
+    assert!(locked("trust.nodeLabel=node.kubernetes.io/trusted").unwrap_err().contains("kubelets cannot set"));
+    assert!(locked("admissionPolicy=false").unwrap_err().contains("needs the admission policy"));
+    assert!(!render("trust=null").unwrap().contains("meshwork-issuer"));
+}
+
+#[test]
 fn the_schema_has_the_daemons_variables_and_modes() {
     let schema: Value = serde_json::from_str(include_str!("../../../../deploy/chart/values.schema.json")).unwrap();
     let (known, meshd) =

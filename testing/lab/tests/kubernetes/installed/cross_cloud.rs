@@ -216,7 +216,7 @@ fn reach(host: &Host, targets: &[&str]) {
     targets.iter().for_each(|target| wait_on(host, &format!("a reply from {target}"), || can_ping(host, target)));
 }
 
-fn can_ping(host: &Host, address: &str) -> bool {
+pub(super) fn can_ping(host: &Host, address: &str) -> bool {
     host.exec(["ping", "-n", "-c1", "-W0.5", address]).is_ok()
 }
 
@@ -225,7 +225,7 @@ fn secret_of(host: &Host) -> String {
     fs::read_to_string(host.state().join("secret")).unwrap().trim().to_owned()
 }
 
-fn stored_secret(cluster: &Cluster<'_>) -> String {
+pub(super) fn stored_secret(cluster: &Cluster<'_>) -> String {
     cluster.kubectl(&["-n", "kube-system", "get", "secret", "meshwork", "-o=go-template={{.data.secret|base64decode}}"])
 }
 

@@ -9,6 +9,7 @@ mod delivery;
 mod diagnostics;
 mod flannel;
 mod lifecycle;
+mod locked;
 mod meshlab;
 mod migration;
 mod multus;

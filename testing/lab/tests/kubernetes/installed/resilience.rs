@@ -65,7 +65,7 @@ fn a_cluster_survives_upgrades_lost_nodes_and_api_server_outages() {
 }
 
 /// Creates Pod objects that are never scheduled. The lab's own pods need them to get their policy rules.
-fn declare_lab_pods(cluster: &Cluster<'_>) {
+pub(super) fn declare_lab_pods(cluster: &Cluster<'_>) {
     cluster.kubectl(&["create", "namespace", "lab"]);
     for name in ["witness", "w1", "w2", "w3", "w4"] {
         cluster.apply(&json!({

@@ -49,7 +49,7 @@ pub(crate) fn lose_nothing(cluster: &Cluster<'_>, lab: &Lab) {
 }
 
 /// `change` must replace every daemon.
-fn under_traffic(cluster: &Cluster<'_>, lab: &Lab, what: &str, change: &dyn Fn() -> Result<(), String>) {
+pub(super) fn under_traffic(cluster: &Cluster<'_>, lab: &Lab, what: &str, change: &dyn Fn() -> Result<(), String>) {
     let pods = [1, 2].map(|number| lab.host(number).pod("witness").unwrap());
     let uptime = |host: &Host| host.get::<Status>("/v1/status").unwrap().uptime_s;
     let (before, started_at) = (lab.hosts()[..3].iter().map(uptime).collect::<Vec<_>>(), Instant::now());

@@ -43,6 +43,7 @@ fn every_container_has_a_seccomp_profile_no_escalation_and_a_read_only_root() {
         (read("meshwork.yaml"), 5, false),
         (read("uninstall.yaml"), 4, false),
         (render(&[OPTIONAL_CONTAINERS]), 5, false),
+        (render(&["--set=trust.enabled=true"]), 6, false),
         (render(&["--set=privileged=true"]), 5, true),
     ] {
         let containers = containers(&manifest);
