@@ -4,7 +4,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use meshwork_api::client::Client;
 use meshwork_api::connection::Profile;
-use meshwork_api::model::{Peers, StatusReport};
+use meshwork_api::model::{PeerName, PeerState, Peers, StatusReport};
 use meshwork_api::rotation::{RotationOptions, RotationRequest};
 use meshwork_api::trust::{TrustChange, TrustMode, TrustReport};
 use meshwork_credentials::trust::Statement;
@@ -59,7 +59,18 @@ pub(crate) fn revoke(global: &Global, client: &Client, arguments: &RevokeArgumen
                 "meshctl: warning: connected meshes still admit it; repeat this with its ID on an administrator node"
             );
         }
-        eprintln!("meshctl: reclaim the addresses with `meshctl peer remove --wait {}`", nodes.join(" "));
+        let away = peers.iter().filter(|it| {
+            !ids.contains(&it.id) && claims(it.id).is_some() && matches!(it.state, PeerState::Suspect | PeerState::Dead)
+        });
+        if let away @ [_, ..] =
+            &Vec::from_iter(away.map(|it| PeerName { id: it.id, nickname: it.nickname.clone() }))[..]
+        {
+            eprintln!("meshctl: warning: {} cannot be reached, and will learn of this on reconnecting", names(away));
+        }
+        eprintln!(
+            "meshctl: finish with `meshctl peer remove --wait {}`, which frees any shared addresses",
+            nodes.join(" ")
+        );
     }
     trust::show(global, &plan).map(|()| true)
 }

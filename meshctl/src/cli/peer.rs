@@ -50,9 +50,10 @@ pub(crate) enum PeerCommand {
     /// the first failure.
     #[command(after_help = examples(&["peer remove node-3 --wait", "peer remove 31692e57"]))]
     Remove(RemoveArgs),
-    /// Disconnect a compromised peer permanently, and rotate the secret without it
+    /// Disconnect a compromised peer permanently
     ///
-    /// Neither its identity nor the secrets on its disk will be accepted again. On Kubernetes, first remove the node's
+    /// An open mesh rotates the secret without it, and a locked one revokes its certificate.
+    /// On Kubernetes, first remove the node's
     /// access to the API server, or it can read the new secret.
     #[command(after_help = examples(&["peer revoke node-3"]))]
     Revoke(crate::revoke::RevokeArguments),

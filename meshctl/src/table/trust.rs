@@ -15,7 +15,7 @@ pub(crate) fn trust(report: &TrustReport, width: Width) -> String {
     let notes = String::from_iter(notes.map(|line| sanitize(&line) + "\n"));
     let Some((root, edge_range)) = report.root.as_ref().zip(report.edge_range) else {
         return format!(
-            "The mesh is open: every member is an administrator. `meshctl trust enable` locks it.\n{notes}"
+            "This node has no root, so it treats the mesh as open. `meshctl trust enable` locks an open mesh.\n{notes}"
         );
     };
     let administrators = report

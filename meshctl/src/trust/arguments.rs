@@ -42,9 +42,9 @@ pub(crate) enum TrustCommand {
     },
     /// Return to audit mode
     Audit(Signing),
-    /// Issue or change a certificate
+    /// Issue a certificate, or replace the given parts of one
     ///
-    /// An option replaces that part of the certificate, and the rest is kept. An empty value, as in --role=, clears a list.
+    /// An option replaces its whole list. An empty value, as in --role=, clears a list.
     #[command(after_help = examples(&["trust certify node-3 --role inspect,pools", "trust certify store-7 --route 192.168.7.0/24"]))]
     Certify {
         /// Name or ID of a node or key
@@ -55,6 +55,9 @@ pub(crate) enum TrustCommand {
         /// Pod range that it may use or issue; repeatable. Ranges of the other address family are kept
         #[arg(long, value_name = "CIDR", value_delimiter = ',')]
         range: Vec<IpNet>,
+        /// Proceed although nodes would be cut off, as before a change of their settings
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         claims: ClaimArguments,
         #[command(flatten)]

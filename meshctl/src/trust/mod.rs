@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use meshwork_api::client::Client;
 use meshwork_api::model::{Done, PeerName};
-use meshwork_api::trust::{ChangePlan, Claims, Documents, Subject, TrustChange, TrustMode, TrustReport};
+use meshwork_api::trust::{ChangePlan, ChangeRequest, Claims, Documents, Subject, TrustChange, TrustMode, TrustReport};
 use meshwork_credentials::trust::Statement;
 
 use self::arguments::AdminCommand;
@@ -76,17 +76,17 @@ pub(crate) fn run(global: &Global, client: &Client, arguments: &TrustArguments) 
             let change = TrustChange::RemoveAdministrators { administrators: names.clone(), discard: *discard };
             ("remove the administrator", change, signing)
         }
-        TrustCommand::Certify { peer, cluster, range, claims: given, signing } => {
+        TrustCommand::Certify { peer, cluster, range, force, claims: given, signing } => {
             let (mut claims, node_uid) = present_certificate(client, peer).context("cannot certify")?;
             given.apply(&mut claims);
             claims.cluster = cluster.clone().unwrap_or(claims.cluster);
             claims.ranges.retain(|old| range.iter().all(|new| new.max_prefix_len() != old.max_prefix_len()));
             claims.ranges.splice(..0, range.iter().copied());
-            (
-                "certify",
-                TrustChange::Certify { peer: peer.clone(), claims: Box::new(claims), node_uid, request: None },
-                signing,
-            )
+            let change = TrustChange::Certify { peer: peer.clone(), claims: Box::new(claims), node_uid, request: None };
+            if !force && !signing.dry_run {
+                ensure_harmless(client, &change)?;
+            }
+            ("certify", change, signing)
         }
     };
     let plan = apply(client, change, signing).with_context(|| format!("cannot {what}"))?;
@@ -100,6 +100,9 @@ pub(crate) fn run(global: &Global, client: &Client, arguments: &TrustArguments) 
 /// Makes a change, and names the live nodes that it does not reach. A stolen node could withhold its confirmation, so that is no failure.
 pub(crate) fn apply(client: &Client, change: TrustChange, signing: &Signing) -> anyhow::Result<ChangePlan> {
     let (plan, _) = signer::submit(client, change, signing)?;
+    if !plan.cut_off.is_empty() {
+        eprintln!("meshctl: warning: this leaves {} without a matching certificate", names(&plan.cut_off));
+    }
     let lagging = |report: &TrustReport| -> Vec<PeerName> {
         report
             .nodes
@@ -108,12 +111,30 @@ pub(crate) fn apply(client: &Client, change: TrustChange, signing: &Signing) -> 
             .map(|node| node.peer.clone())
             .collect()
     };
-    if signing.dry_run {
-        eprintln!("meshctl: dry run: nothing was signed");
-    } else if let peers @ [_, ..] = &lagging(&wait(client, |report| lagging(report).is_empty())?)[..] {
+    if !signing.dry_run
+        && let peers @ [_, ..] = &lagging(&wait(client, |report| lagging(report).is_empty())?)[..]
+    {
         eprintln!("meshctl: warning: the change has not reached {}; see `meshctl trust status`", names(peers));
     }
     Ok(plan)
+}
+
+/// Plans in an administrator's name, because a key on standard input can be read only once.
+fn ensure_harmless(client: &Client, change: &TrustChange) -> anyhow::Result<()> {
+    let report: TrustReport = client.get("/v1/trust")?;
+    let Some(signer) = report.administrators.first().filter(|_| report.mode == TrustMode::Enforce) else {
+        return Ok(());
+    };
+    let plan: ChangePlan = client
+        .post("/v1/trust/change", &ChangeRequest::new(change.clone(), Some(signer.id)))
+        .context("cannot certify")?;
+    if !plan.cut_off.is_empty() {
+        bail!(
+            "cannot certify: that would cut off {}; an option replaces its whole list, so repeat the values to keep, or use --force",
+            names(&plan.cut_off)
+        );
+    }
+    Ok(())
 }
 
 pub(crate) fn show(global: &Global, plan: &ChangePlan) -> anyhow::Result<()> {

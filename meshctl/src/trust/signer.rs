@@ -47,6 +47,9 @@ pub(super) fn submit(
     let request = ChangeRequest::new(change, (key.is_some() || signing.dry_run).then_some(signer));
     let plan: ChangePlan = client.post("/v1/trust/change", &request)?;
     let first = plan.statements.first().map(|text| Digest::of_statement(signer, text));
+    if signing.dry_run {
+        eprintln!("meshctl: dry run: nothing was signed");
+    }
     if let Some(key) = key.filter(|_| !signing.dry_run) {
         if let Some(root) = first.filter(|_| is_recovery) {
             accept(client, root)?;

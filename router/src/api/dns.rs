@@ -92,6 +92,11 @@ pub(super) async fn add(
     if data == NameData::Alias(whole.clone()) {
         return Err(ApiError::bad_request(format!("{whole} would be an alias of itself"), "name another host"));
     }
+    if !services.node.may_name(name.clone(), data.clone()).await? {
+        return Err(super::trust::forbidden(
+            "may add only names that end with one of its namespaces, and none for an address of another pod range",
+        ));
+    }
     let (given, ttl_s) = (name.clone(), change.ttl_s.unwrap_or(TTL_S));
     let records = services.node.add_dns_record(given, data, ttl_s).await?;
     let records = records.map_err(|error| {

@@ -42,10 +42,7 @@ pub(super) async fn lease(State(services): State<Services>, Body(body): Body<Flo
         return Err(ApiError::bad_request(message, "use another namespace"));
     }
     check(&request)?;
-    if !services.node.may_use_namespace(request.pod.namespace.clone()).await? {
-        let namespace = if request.pod.namespace.is_empty() { "default" } else { &request.pod.namespace };
-        return Err(super::trust::forbidden(&format!("is not certified for the namespace {namespace}")));
-    }
+    super::trust::require_namespace(&services.node, &request.pod.namespace).await?;
     let declaration = floating::declaration(&request, &body.floating)?;
     let outcome = lease_and_declare(&services, request, body.ipv6, &declaration).await;
     if outcome.is_err() {

@@ -69,6 +69,9 @@ pub(super) async fn export_from_host(
     Body(request): Body<HostExportRequest>,
 ) -> Reply<HostExported> {
     let HostExport { service, record } = request.export;
+    if record.is_some() {
+        super::trust::require_namespace(&services.node, &service.namespace).await?;
+    }
     request.properties.iter().try_for_each(|properties| properties.validate())?;
     let name = format!("{}.{}.svc.{DOMAIN}", service.name, service.namespace);
     let mut endpoints = record.iter().flat_map(|record| &record.endpoints);

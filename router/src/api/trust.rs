@@ -15,7 +15,7 @@ use super::context::Context;
 use super::errors::{ApiError, Body, Reply};
 use crate::connections::profile::host_networks;
 use crate::membership::Privilege;
-use crate::node::NodeGone;
+use crate::node::{NodeGone, NodeHandle};
 
 pub(super) async fn status(State(context): State<Context>) -> Reply<TrustReport> {
     Ok(Json(context.services.node.trust_report().await?))
@@ -90,6 +90,14 @@ pub(super) async fn require_privilege(
         Some((privilege, cause)) if !context.services.node.has_privilege(privilege).await? => Err(forbidden(cause)),
         _ => Ok(next.run(request).await),
     }
+}
+
+pub(super) async fn require_namespace(node: &NodeHandle, name: &str) -> Result<(), ApiError> {
+    let name = if name.is_empty() { "default" } else { name };
+    node.may_use_namespace(name.to_owned())
+        .await?
+        .then_some(())
+        .ok_or_else(|| forbidden(&format!("is not certified for the namespace {name}")))
 }
 
 pub(super) fn forbidden(cause: &str) -> ApiError {

@@ -28,6 +28,7 @@ impl Certificates {
             planner(mesh, request.signer.unwrap_or(mesh.me()), matches!(request.change, TrustChange::Enforce { .. }));
         planner.networks = networks;
         plan.statements = planner.change(request.change, &id)?;
+        plan.cut_off = planner.cut_off(&plan.statements).into_iter().map(|node| mesh.peer_name(node)).collect();
         if request.signer.is_none() {
             if let Some(root) = plan.statements.first().filter(|_| is_recovery) {
                 mesh.registry_mut().accept(Digest::of_statement(self.identity.peer_id(), root));

@@ -122,7 +122,7 @@ impl Mesh {
         let active = || self.records().iter().filter(|(peer, _)| self.is_active(**peer));
         let unconfined = |cluster: &str| {
             let others = active().filter(|(_, record)| record.cluster != cluster).map(|(_, record)| record.ranges.v4);
-            let is_settled = trust.bindings.is_settled(cluster, others.chain([config.range4]));
+            let is_settled = trust.enforces() || trust.bindings.is_settled(cluster, others.chain([config.range4]));
             let sharing = active().find(|(_, record)| record.cluster == cluster && record.ranges.v4 == config.range4);
             let cause = match sharing {
                 Some((peer, _)) => format!("while its node {} is a member with this node's range", self.label(*peer)),

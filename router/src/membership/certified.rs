@@ -105,6 +105,14 @@ impl Replica {
         self.gossip.entries_of::<S>(node).any(|(_, value)| is_match(value))
     }
 
+    /// Whether other nodes would accept this entry from this node.
+    pub(crate) fn may_publish<S: Guarded>(&self, key: &S::Key, value: &S::Value) -> bool {
+        let writer = self.peer_id();
+        self.trust.limits_of(writer).zip(self.records.get(&writer)).is_none_or(|(claims, record)| {
+            S::is_within(&Confinement { replica: self, writer, record, claims: Some(claims) }, key, value)
+        })
+    }
+
     /// Counts a node's entries that exceed its certificate, whether or not that is enforced.
     pub(crate) fn count_excess<S: Guarded>(&self, writer: PeerId) -> usize {
         let claims = self.trust.registry.claims(writer).filter(|_| !self.trust.registry.is_administrator(writer));

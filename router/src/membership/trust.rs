@@ -371,7 +371,10 @@ impl Trust {
         }
         let mut ranges = record.ranges.of_each_family().into_iter();
         let cluster = self.confined_to(peer).unwrap_or_default();
-        let forbidden_range = ranges.find(|range| is_restricted && !self.bindings.permits(cluster, *range));
+        // An edge host of a restricted cluster is outside the ranges to which that is bound.
+        let is_certified = |range| self.registry.claims(peer).and_then(|it| self.registry.own_range(it)) == Some(range);
+        let forbidden_range =
+            ranges.find(|range| is_restricted && !self.bindings.permits(cluster, *range) && !is_certified(*range));
         let forbidden_range = forbidden_range.map(|range| (range, self.bindings.describe(cluster)));
         let needs_certificate = self.enforces() && peer != gossip.peer_id() && !self.is_revoked_identity(peer);
         let mismatch = needs_certificate.then(|| self.mismatch(peer, record)).flatten();

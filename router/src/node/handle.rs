@@ -28,7 +28,7 @@ use meshwork_sys::multicast::MulticastSocket;
 use meshwork_tunnel::{MulticastConfig, MulticastSink, PolicyQuery, ProbeSample, SeekRelays, Verdicts};
 use meshwork_wire::PeerId;
 use meshwork_wire::labels::LabelRecord;
-use meshwork_wire::record::{NameData, NameRecord, PodKey};
+use meshwork_wire::record::{NameData, NameRecord, Names, PodKey};
 use meshwork_wire::service::{ServiceKey, ServiceRecord};
 use meshwork_wire::service_properties::{PropertyList, ServiceProperties};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -289,6 +289,8 @@ impl NodeHandle {
             node.mesh.trust().limits_of(node.mesh.me()).is_none_or(|claims| claims.has_namespace(&name));
         fn may_be_older(peer: PeerId) -> bool = node.mesh.gossip().get::<TrustStates>(peer, &()).is_none();
         fn token_salt() -> Vec<u8> = node.certificates.token_salt(&node.mesh);
+        fn may_name(name: String, data: NameData) -> bool =
+            node.mesh.gossip().may_publish::<Names>(&name, &vec![NameRecord { data, ttl_s: 0, owner: None }]);
         fn watch_registry() -> Arc<Notify> = node.certificates.watch();
         fn find_subject(name: String) -> Result<PeerId, TrustError> = report::planner(&node.mesh, node.mesh.me(), false).find(&name);
         fn check_token(limits: TokenLimits) -> Result<(), TrustError> =

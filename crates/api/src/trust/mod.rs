@@ -211,6 +211,8 @@ impl ChangeRequest {
 pub struct ChangePlan {
     /// The statements as JSON, in the order of their submission.
     pub statements: Vec<String>,
+    /// The nodes whose certificate admits them now, and would not afterwards, apart from those that are revoked.
+    pub cut_off: Vec<PeerName>,
 }
 
 /// `POST /v1/trust/accept`

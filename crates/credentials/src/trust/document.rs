@@ -166,9 +166,19 @@ pub(super) struct Document {
 impl Document {
     pub(super) fn decode(signed: SignedDocument) -> Result<Self, TrustError> {
         let signer = PublicKey(bytes(&signed.key)?).peer_id();
-        let Envelope { mesh, says } = parse(&signed.statement)?;
-        let id = Digest::of_statement(signer, &signed.statement);
-        Ok(Self { signed, id, signer, mesh, statement: says })
+        let unsigned = Self::unsigned(signer, &signed.statement)?;
+        Ok(Self { signed, ..unsigned })
+    }
+
+    pub(super) fn unsigned(signer: PeerId, text: &str) -> Result<Self, TrustError> {
+        let Envelope { mesh, says } = parse(text)?;
+        Ok(Self {
+            signed: SignedDocument::default(),
+            id: Digest::of_statement(signer, text),
+            signer,
+            mesh,
+            statement: says,
+        })
     }
 
     pub(super) fn verify(&self) -> Result<(), TrustError> {

@@ -42,8 +42,14 @@ pub enum TrustError {
     NotListed(String),
     #[error("a signer cannot remove or revoke itself; use another administrator")]
     Oneself,
-    #[error("another certificate has the name {0}; choose another with --name, or run `meshctl peer revoke {1}`")]
+    #[error(
+        "another certificate has the name {0}; if that host has just stopped, try again, and otherwise choose another with --name or run `meshctl peer revoke {1}`"
+    )]
     NameInUse(String, PeerId),
+    #[error(
+        "this host still holds addresses of {0}, which the token does not give it; revoke it, delete its state directory, and join again"
+    )]
+    HoldsRange(Ipv4Net),
     #[error("the edge range {0} has no free /{1} for this issuer; widen it with `meshctl trust edge-range`")]
     NoRange(Ipv4Net, u8),
     #[error("the edge range {0} {1}; choose another")]

@@ -20,7 +20,9 @@ pub struct JoinRequest {
     pub token: TokenId,
     pub(super) name: String,
     pub(super) request: SignedDocument,
-    /// An HMAC of the other fields, under the key that only the token and its issuer have.
+    /// The range that the joiner cannot leave. It can only cause a refusal, so it needs no proof.
+    pub held: Option<ipnet::Ipv4Net>,
+    /// An HMAC of the token, the name and the request, under the key that only the token and its issuer have.
     proof: Vec<u8>,
 }
 
@@ -29,7 +31,7 @@ impl JoinRequest {
     #[must_use]
     pub fn new(token: &Token, identity: &Identity, name: String) -> Option<Self> {
         let request = request_certificate(identity, token.issuer());
-        let mut new = Self { token: token.id(), name, request, proof: Vec::new() };
+        let mut new = Self { token: token.id(), name, request, held: None, proof: Vec::new() };
         new.proof =
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token.issuer_key()?), &new.proved()).as_ref().to_vec();
         Some(new)

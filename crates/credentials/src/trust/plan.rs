@@ -63,6 +63,22 @@ impl<'a> Planner<'a> {
         statements.into_iter().map(|it| it.validate().map(|()| it.into_text(mesh))).collect()
     }
 
+    /// The members that these statements cut off without revoking them.
+    #[must_use]
+    pub fn cut_off(&self, statements: &[String]) -> Vec<PeerId> {
+        let after = self.registry.assuming(self.signer, statements);
+        let admits = |registry: &Registry, id, own: &Claims| {
+            registry.claims(id).is_some_and(|it| {
+                it.name == own.name && it.cluster == own.cluster && own.ranges.iter().all(|range| it.has_range(*range))
+            })
+        };
+        let lost = self
+            .members
+            .iter()
+            .filter(|(id, it)| admits(self.registry, **id, &it.claims) && !admits(&after, **id, &it.claims));
+        lost.map(|(id, _)| *id).filter(|id| !after.revoked().contains(id)).collect()
+    }
+
     /// Finds a node or key by its ID, a prefix of 8 digits or its name.
     ///
     /// # Errors
@@ -106,6 +122,9 @@ impl<'a> Planner<'a> {
     pub fn admit(&self, limits: &TokenLimits, request: &JoinRequest) -> Result<(Claims, Vec<String>), TrustError> {
         let subject = self.find_valid(&requester(&request.request, self.signer)?.to_string())?;
         let claims = self.claims_from(limits, subject, &request.name)?;
+        if let Some(held) = request.held.filter(|held| !claims.ranges.contains(&IpNet::V4(*held))) {
+            return Err(TrustError::HoldsRange(held));
+        }
         if self.registry.claims(subject) == Some(&claims) {
             return Ok((claims, Vec::new()));
         }
@@ -310,6 +329,12 @@ impl<'a> Planner<'a> {
                     claims.ranges.push(*range);
                 }
             }
+        }
+        if claims.name.is_empty() || claims.cluster.is_empty() || claims.ranges.is_empty() {
+            return Err(TrustError::Invalid(
+                "certificate for an unknown node or key".to_owned(),
+                "--name, --cluster and --range",
+            ));
         }
         if claims.roles.contains(&Role::Unknown) {
             return Err(TrustError::Invalid("role".to_owned(), "issue, inspect or pools"));

@@ -407,6 +407,14 @@ impl Registry {
         Digest::of(&frame::encode(&(self.root_id(), Vec::from_iter(ids))))
     }
 
+    /// What the registry would be once a planner's statements are signed.
+    pub(super) fn assuming(&self, signer: PeerId, statements: &[String]) -> Self {
+        let mut after = self.clone();
+        statements.iter().flat_map(|text| Document::unsigned(signer, text)).for_each(|it| after.store(it));
+        after.resolve_all();
+        after
+    }
+
     /// The last position, and the generation.
     pub(super) const fn version(&self) -> (u64, u64) {
         (self.last, self.generation)

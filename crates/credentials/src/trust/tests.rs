@@ -261,6 +261,28 @@ fn a_stolen_administrator_cannot_use_up_the_serials() {
 }
 
 #[test]
+fn a_plan_names_the_nodes_that_it_cuts_off() {
+    let (registry, member) = (locked(), Candidate { claims: claims(json!({})), ..Candidate::default() });
+    let planner = Planner::new(&registry, id(ADMIN), [ISSUER, 4, 5].map(|node| (id(node), member.clone())).into());
+    let certify = |node, changes| TrustChange::Certify {
+        peer: id(node).to_string(),
+        claims: Box::new(claims(changes)),
+        node_uid: String::new(),
+        request: None,
+    };
+    let changes = [
+        certify(5, json!({ "ranges": ["10.200.0.0/24"] })),
+        certify(ISSUER, json!({})),
+        TrustChange::Revoke(names(ISSUER)),
+        certify(5, json!({})),
+    ];
+    assert_eq!(
+        changes.map(|it| planner.cut_off(&planner.change(it, &[0; 16]).unwrap())),
+        [vec![id(5)], vec![id(4)], vec![id(4)], vec![]]
+    );
+}
+
+#[test]
 fn a_damaged_file_is_refused() {
     let saved = locked().to_saved();
     for at in (0..saved.len()).step_by(37) {

@@ -51,7 +51,7 @@ fn a_mesh_is_locked_and_recovers_from_lost_keys_without_losing_a_packet() {
     // Neither a restart nor a lease needs an administrator.
     hosts.iter().for_each(|host| host.kill().unwrap());
     [first, third].iter().for_each(|host| host.start().unwrap());
-    assert_eq!(report(third).mode, TrustMode::Enforce);
+    shows(third, "trust status", "enforce");
     wait_for_ping(&third.pod("later").unwrap(), &pods[0]);
 }
 

@@ -35,6 +35,9 @@ fn a_host_behind_nat_gets_its_own_range_and_labels_that_no_other_can_claim() {
     reach_each_other(&till, &db);
     let outside = new_namespace(edge, "outside");
     refuses(edge, &format!("attach /run/netns/{} --namespace bank", outside.name()), "namespace bank");
+    refuses(edge, "service export pos.bank 80", "namespace bank");
+    refuses(edge, "dns add pos.bank 192.0.2.9", "its namespaces");
+    run(edge, "dns add pos.lab 192.0.2.9");
     run(admin, "check connectivity");
 
     run(admin, "trust certify h2 --role issue");
@@ -81,11 +84,14 @@ fn a_host_behind_nat_gets_its_own_range_and_labels_that_no_other_can_claim() {
     // Revoking an issuer voids its certificates.
     let central = admin.pod("central").unwrap();
     wait_for_ping(&honest, &central);
+    refuses(admin, "trust certify h2 --role inspect", "would cut off h4");
     run(admin, "peer revoke h2");
     wait_until("its subject to be refused", || !can_ping(&honest, &central));
     wait_for_ping(&till, &central);
     till.detach().unwrap();
     store.run("meshctl leave").unwrap();
+    let moved = store.run(&format!("meshctl join {}", run(admin, "token create")));
+    assert!(moved.unwrap_err().to_string().contains("still holds addresses"));
     store.run(&format!("meshctl join {}", run(admin, "token create --prefix-length 24"))).unwrap();
     wait_for_ping(&edge.pod("again").unwrap(), &central);
     run(admin, "peer revoke h3");

@@ -20,14 +20,14 @@ fn a_stolen_node_administers_nothing_and_is_revoked_without_a_rotation() {
     let (secret, root) = (fs::read(victim.secret()).unwrap(), report(victim).root);
     refuses(stolen, "token create", "neither an administrator nor an issuer");
     refuses(stolen, "peer revoke h2", "neither an administrator nor an issuer");
-    refuses(stolen, "pool create own --cidr 10.47.0.0/24", "role `pools`");
+    refuses(stolen, "pool create own 10.47.0.0/24", "role `pools`");
     steal(stolen);
 
     // The last record is permitted, and shows that the others have arrived.
-    for line in ["pool create own --cidr 10.47.0.0/24", "dns add db.bank 192.0.2.9", "dns add db.lab 192.0.2.9"] {
+    for line in ["pool create own 10.47.0.0/24", "dns add db.bank 192.0.2.9", "dns add db.lab 192.0.2.9"] {
         run(stolen, line);
     }
-    run(admin, "pool create approved --cidr 10.46.0.0/24");
+    run(admin, "pool create approved 10.46.0.0/24");
     shows(victim, "pool list", "approved");
     shows(victim, "dns list", "db.lab");
     assert!(!run(victim, "dns list").contains("db.bank") && !run(victim, "pool list").contains("10.47.0.0"));
