@@ -4,6 +4,7 @@
 //! link counts.
 
 pub mod join;
+mod locked;
 pub(crate) mod measure;
 
 use std::panic::resume_unwind;
@@ -75,6 +76,10 @@ pub struct Options {
     /// Wait this long after convergence, instead of until the links are stable.
     #[arg(long, value_name = "SECONDS")]
     settle: Option<u16>,
+    /// Only compare the convergence of a locked mesh with that of an open one, in this many rounds.
+    #[arg(long, value_name = "ROUNDS", num_args = 0..=1, default_missing_value = "4")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..), conflicts_with_all = ["baseline", "only", "settle"])]
+    locked: Option<u8>,
 }
 
 impl Options {
@@ -97,6 +102,12 @@ pub fn run(name: &str, hosts: u16, keep: bool) -> Result<bool> {
 /// As [`run`], or if the baseline does not exist.
 pub fn run_with(name: &str, hosts: u16, keep: bool, options: &Options) -> Result<bool> {
     interrupt::end_lab_on_signal(&LabName::new(name)?)?;
+    if hosts < 2 {
+        return Err(Error::Unproven("the benchmark needs at least 2 hosts".to_owned()));
+    }
+    if let Some(rounds) = options.locked {
+        return locked::compare(name, hosts, keep, rounds);
+    }
     let resolve = |path: &PathBuf| path.canonicalize().map_err(Error::io(format!("find {}", path.display())));
     let baseline = options.baseline.as_ref().map(resolve).transpose()?;
     let (seconds, met) = run_lab(name, hosts, keep, options, None)?;
@@ -108,19 +119,20 @@ pub fn run_with(name: &str, hosts: u16, keep: bool, options: &Options) -> Result
 
 /// Returns the convergence time in seconds, and whether the targets were met.
 fn run_lab(name: &str, hosts: u16, keep: bool, options: &Options, daemon: Option<&Path>) -> Result<(f64, bool)> {
-    if hosts < 2 {
-        return Err(Error::Unproven("the benchmark needs at least 2 hosts".to_owned()));
-    }
     say!("{hosts} hosts; initial load average: {}", measure::load()?);
     let all = hosts.saturating_add(if options.includes(Part::Join) { NEWCOMERS } else { 0 });
     let mut builder = Lab::build(name)?.hosts(all);
     if let Some(daemon) = daemon {
         builder = (1..=all).fold(builder, |builder, number| builder.daemon(number, daemon));
     }
-    let lab = builder.without_daemons()?;
-    let outcome = figures(&lab, hosts, options);
+    in_lab(builder.without_daemons()?, keep, |lab| figures(lab, hosts, options))
+}
+
+/// Removes the lab after `work`, unless that fails and `keep` is set.
+fn in_lab<T>(lab: Lab, keep: bool, work: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
+    let outcome = work(&lab);
     if outcome.is_err() && keep {
-        say!("the lab is still running; remove it with: meshlab down --name {name}");
+        say!("the lab is still running; remove it with: meshlab down --name {}", lab.name());
         lab.leave_running();
         return outcome;
     }
@@ -233,12 +245,16 @@ fn restarting(lab: &Lab) -> Result<bool> {
     Ok(whole && bounded)
 }
 
-/// Polls each host until it sees all others. Requests are concurrent because responses are slow under load, and
-/// infrequent because they add to it.
+/// Polls each host until it sees all others.
 fn wait_for_convergence(hosts: &[Host]) -> Result<()> {
-    let (hosts, others) = (Mutex::new(hosts.iter()), hosts.len() - 1);
+    wait_for_each(hosts, |host| wait_until_it_sees(host, hosts.len() - 1))
+}
+
+/// Requests are concurrent because responses are slow under load, and infrequent because they add to it.
+fn wait_for_each(hosts: &[Host], wait: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
+    let hosts = Mutex::new(hosts.iter());
     let next = || hosts.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let ask_on = || std::iter::from_fn(next).try_for_each(|host| wait_until_it_sees(host, others));
+    let ask_on = || std::iter::from_fn(next).try_for_each(&wait);
     thread::scope(|scope| {
         let asking: Vec<_> = (0..CONCURRENT_POLLS).map(|_| scope.spawn(ask_on)).collect();
         asking.into_iter().try_for_each(|asked| asked.join().unwrap_or_else(|panic| resume_unwind(panic)))

@@ -115,6 +115,8 @@ pub(super) struct History {
     pub(super) steps: Vec<(Step, Range<Time>)>,
     /// Each version of the policy, with the role that it admits to `Db`.
     pub(super) policies: Vec<(Time, Role)>,
+    /// From `trust enable` until `trust enforce` has returned. It is empty in an open mesh.
+    pub(super) locking: Range<Time>,
     /// Daemons that exited by themselves, and commands that never succeeded.
     pub(super) incidents: Vec<(Time, String)>,
 }

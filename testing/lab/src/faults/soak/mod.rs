@@ -14,6 +14,7 @@ mod run;
 mod runtime;
 mod schedule;
 mod steps;
+mod trust;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -95,27 +95,39 @@ impl<'a> Node<'a> {
         self.host.exec([Path::new("ln"), Path::new("-sfnr"), release.unwrap_or(&current), &link]).map(drop)
     }
 
+    pub(super) fn cluster(&self) -> &'static str {
+        if self.plan.host(self.number()).cluster == Cluster::First { "east" } else { "west" }
+    }
+
+    pub(super) fn ranges(&self) -> &'static str {
+        RANGES[usize::from(self.plan.host(self.number()).cluster == Cluster::OwnRange)]
+    }
+
+    /// The addresses that the host dials.
+    pub(super) fn targets(&self) -> Vec<String> {
+        let (plan, number) = (self.plan, self.number());
+        let hubs = if plan.is_separate(number) { plan.ring_of(number) } else { HUBS.to_vec() };
+        let port = if plan.host(number).uplink == Uplink::WithoutUdp { 443 } else { 6783 };
+        let target = |hub: HostNumber| match plan.underlay {
+            Family::Ipv6 => format!("[{}]:{port}", hub.address6()),
+            _ => format!("{}:{port}", hub.address4()),
+        };
+        hubs.into_iter().filter(|hub| *hub != number).filter_map(HostNumber::new).map(target).collect()
+    }
+
     fn flags(&self, services: &Services) -> String {
         let (plan, number) = (self.plan, self.number());
         let (own, is_hub) = (plan.host(number), HUBS.contains(&number));
         let mut flags = vec![
             format!("--ipam-init {}", if services.creates_ring { "seed" } else { "join" }),
-            format!("--cluster {}", if own.cluster == Cluster::First { "east" } else { "west" }),
+            format!("--cluster {}", self.cluster()),
             format!("--ip-family {:?}", plan.pods).to_lowercase(),
             format!("--datapath-workers {}", if plan.has(Feature::Workers) { 4 } else { 1 }),
         ];
-        let hubs = if plan.is_separate(number) { plan.ring_of(number) } else { HUBS.to_vec() };
-        for hub in hubs.into_iter().filter(|hub| *hub != number).filter_map(HostNumber::new) {
-            let address = if plan.underlay == Family::Ipv6 {
-                format!("[{}]", hub.address6())
-            } else {
-                hub.address4().to_string()
-            };
-            flags.push(format!("--peer {address}:{}", if own.uplink == Uplink::WithoutUdp { 443 } else { 6783 }));
-        }
+        flags.extend(self.targets().iter().map(|target| format!("--peer {target}")));
         if plan.hosts.iter().any(|host| host.cluster == Cluster::OwnRange) {
-            let index = usize::from(own.cluster == Cluster::OwnRange);
-            flags.push(format!("--ipam-range {} --other-range {}", RANGES[index], RANGES[1 - index]));
+            let other = usize::from(own.cluster != Cluster::OwnRange);
+            flags.push(format!("--ipam-range {} --other-range {}", self.ranges(), RANGES[other]));
         }
         if plan.has(Feature::SubnetRoutes) {
             flags.push(format!("--{}-route {LAN_PREFIXES}", if is_hub { "advertise" } else { "accept" }));
@@ -264,6 +276,10 @@ impl<'a> Node<'a> {
             Ok(serde_json::from_str(body)?)
         };
         request().map_err(Error::io(format!("get {route}")))
+    }
+
+    pub(super) fn id(&self) -> Result<String> {
+        Ok(self.get("/v1/status")?["peer"]["id"].as_str().unwrap_or_default().to_owned())
     }
 
     /// Why `meshctl status` would fail.

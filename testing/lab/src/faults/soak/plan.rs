@@ -29,6 +29,9 @@ pub(super) struct Plan {
     /// Whether some flows are busy enough for the flow cache.
     #[serde(default)]
     pub(super) streams: bool,
+    /// Whether the mesh enforces certificates. A further [`Feature`] would change the other choices of every seed.
+    #[serde(default)]
+    pub(super) locked: bool,
     pub(super) hosts: Vec<HostPlan>,
     pub(super) steps: Vec<Step>,
 }
@@ -144,8 +147,17 @@ impl Plan {
         }
         let extra_labels = if seed.is_multiple_of(2) { 28 } else { 0 };
         let streams = !seed.is_multiple_of(3);
-        let mut plan =
-            Self { seed, underlay, pods, features, extra_labels, streams, hosts: Vec::new(), steps: Vec::new() };
+        let mut plan = Self {
+            seed,
+            underlay,
+            pods,
+            features,
+            extra_labels,
+            streams,
+            locked: false,
+            hosts: Vec::new(),
+            steps: Vec::new(),
+        };
         let size = pick(random, &SIZES);
         let second = pick(random, &[Cluster::First, Cluster::First, Cluster::SharedRange, Cluster::OwnRange]);
         let released = (random.u8(..5) == 0).then(|| random.u16(3..=size));
@@ -157,6 +169,7 @@ impl Plan {
         if size >= 4 && second != Cluster::First && !seed.is_multiple_of(2) {
             plan.separate(if second == Cluster::OwnRange { Cluster::AddOn } else { Cluster::Connected });
         }
+        plan.locked = matches!(seed % 5, 1 | 2) && plan.hosts.iter().all(|host| !host.released);
         plan.steps = schedule::generate(random, &plan, seconds);
         plan
     }
@@ -227,6 +240,9 @@ impl Plan {
         if !(3..=12).contains(&self.hosts.len()) {
             return Err(format!("a plan needs 3 to 12 hosts, not {}", self.hosts.len()));
         }
+        if self.locked && self.hosts.iter().any(|host| host.released) {
+            return Err("a locked mesh cannot have a host of the last release".to_owned());
+        }
         let is_unknown = |host: &u16| !self.numbers().contains(host);
         match self.steps.iter().find(|step| is_unknown(&step.host) || step.action.others().iter().any(is_unknown)) {
             Some(step) => Err(format!("a step names an unknown host: {step}")),
@@ -266,6 +282,7 @@ impl fmt::Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, underlay, pods, features, .. } = self;
         write!(out, "seed {seed}: underlay {underlay:?}, pods {pods:?}, features {features:?}")?;
+        out.write_str(if self.locked { ", locked" } else { "" })?;
         for (number, host) in self.numbers().zip(&self.hosts) {
             let options = [
                 host.mtu.map(|mtu| format!(", MTU {mtu}")),

@@ -33,6 +33,8 @@ pub(super) struct Run<'a> {
     runtimes: Vec<Runtime<'a>>,
     /// The IDs of the machines that have been replaced.
     pub(super) departed: Mutex<Vec<String>>,
+    /// One host of each locked mesh.
+    pub(super) administrators: Mutex<Vec<u16>>,
     has_ended: AtomicBool,
     /// Held during a trace, whose temporary kernel objects must not enter an inventory.
     is_tracing: Mutex<bool>,
@@ -52,6 +54,7 @@ pub(super) fn run(options: &Options, plan: Plan, directory: &Path) -> Result<Out
         nodes: nodes.collect::<Result<_>>()?,
         runtimes: plan.numbers().map(|number| Runtime::new(&network.lab, number, plan, recorder)).collect(),
         departed: Mutex::default(),
+        administrators: Mutex::default(),
         has_ended: AtomicBool::new(false),
         is_tracing: Mutex::new(false),
     };
@@ -177,7 +180,12 @@ impl<'a> Run<'a> {
         }
         self.settle(recovery, || {
             let inventories = self.inventories()?;
-            Ok(leaks::check(self.plan, &self.recorder.history(), &baseline, &inventories, self.recorder.now()))
+            let locked = self.nodes.iter().filter(|_| self.plan.locked);
+            let reports = locked.map(|node| Ok((node.number(), node.get("/v1/trust")?))).collect::<Result<Vec<_>>>()?;
+            let (history, now) = (self.recorder.history(), self.recorder.now());
+            let mut found = leaks::check(self.plan, &history, &baseline, &inventories, now);
+            found.extend(oracle::trust::disagreements(self.plan, &history, &reports, now));
+            Ok(found)
         })
     }
 
@@ -200,7 +208,14 @@ impl<'a> Run<'a> {
             self.node(1).host.meshctl(&["pool", "create", POOL, "10.39.7.0/24", "--isolated"])?;
         }
         self.runtimes.iter().for_each(Runtime::power_on);
-        let unformed = self.await_service(FORM_TIMEOUT)?;
+        let mut unformed = self.await_service(FORM_TIMEOUT)?;
+        if unformed.is_empty() && self.plan.locked {
+            let started = self.recorder.now();
+            self.lock_meshes()?;
+            let locking = started..self.recorder.now();
+            self.recorder.history().locking = locking;
+            unformed = self.await_service(FORM_TIMEOUT)?;
+        }
         if unformed.is_empty() && self.plan.has(Feature::NativeRouting) {
             self.route_hubs_natively()?;
         }

@@ -17,6 +17,8 @@ use crate::{Host, Link};
 const COMMAND_TIMEOUT: Time = 90.0;
 /// The most idle pods that are attached to use up a full disk.
 const MAX_FILLERS: usize = 40;
+/// In a locked mesh, a replacement that lasts this many seconds uses a token, and a shorter one the key. Half of them do each.
+const TOKEN_FROM: u32 = 10;
 
 impl Run<'_> {
     pub(super) fn execute_schedule(&self) -> Result<()> {
@@ -86,9 +88,10 @@ impl Run<'_> {
                 node.take_over()
             }
             Action::Rotate => {
+                let node = self.administrator_for(node);
                 let old = node.secret()?;
                 self.insist(step, || {
-                    if node.secret()? == old { host.meshctl(&["secret", "rotate"]).map(drop) } else { Ok(()) }
+                    if node.secret()? == old { node.host.meshctl(&["secret", "rotate"]).map(drop) } else { Ok(()) }
                 })?;
                 self.await_one_secret(step, None)
             }
@@ -133,7 +136,8 @@ impl Run<'_> {
                 self.power_off(number)?;
                 host.lose_unsynced_writes()?;
                 wait()?;
-                self.power_on(number)
+                network.boot(number)?;
+                self.start_services(number)
             }
             Action::FullDisk => {
                 let fillers = exhaust_disk(host, index)?;
@@ -181,8 +185,7 @@ impl Run<'_> {
         self.network.power_off(number)
     }
 
-    fn power_on(&self, number: u16) -> Result<()> {
-        self.network.boot(number)?;
+    fn start_services(&self, number: u16) -> Result<()> {
         self.node(number).start_daemon()?;
         self.node(number).start_controller()?;
         self.runtime(number).power_on();
@@ -197,10 +200,10 @@ impl Run<'_> {
         let sponsor = others.min_by_key(|other| other.is_released());
         let sponsor =
             sponsor.ok_or_else(|| Error::Unproven(format!("cannot replace h{number}: no other host has its range")))?;
-        let status = self.insist(step, || node.get("/v1/status"))?;
-        let id = status["peer"]["id"].as_str().unwrap_or_default();
+        let id = &*self.insist(step, || node.id())?;
+        self.insist(step, || self.hand_over(number, id, sponsor))?;
         if step.action == Action::Revoke {
-            self.insist(step, || sponsor.host.meshctl(&["peer", "revoke", id]))?;
+            self.insist(step, || self.administrator_for(sponsor).host.meshctl(&["peer", "revoke", id]))?;
             self.await_one_secret(step, Some(number))?;
         } else if step.action == Action::LeaveAndJoin {
             self.runtime(number).want(|wanted| wanted.is_evacuated = true);
@@ -211,7 +214,16 @@ impl Run<'_> {
         self.sleep(step.lasts.into())?;
         node.reinstall(sponsor)?;
         self.runtime(number).want(|wanted| wanted.is_evacuated = false);
-        self.power_on(number)?;
+        self.network.boot(number)?;
+        let uses_token = step.lasts >= TOKEN_FROM;
+        if self.plan.locked && uses_token {
+            // A step of the issuer's clock can make a token expire, so each attempt has its own.
+            self.insist(step, || self.join_with_token(node))?;
+        }
+        self.start_services(number)?;
+        if self.plan.locked && !uses_token {
+            self.insist(step, || self.certify(node, sponsor))?;
+        }
         if step.action != Action::LeaveAndJoin || node.is_released() {
             self.insist(step, || sponsor.host.meshctl(&["peer", "remove", id, "--wait"]))?;
         }

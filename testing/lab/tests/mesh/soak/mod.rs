@@ -103,3 +103,9 @@ fn the_last_isolated_pod_of_a_node_leaves_no_rules_behind() {
 fn a_node_that_is_cut_off_as_it_joins_sends_nothing_unencrypted_to_a_connected_mesh() {
     assert_passes(soak("soakconnected", Some(include_str!("new-node-of-connected-mesh.json")), &[]));
 }
+
+#[test]
+#[ignore = "takes minutes: make test-soak"]
+fn a_locked_mesh_outlives_its_administrator_and_certifies_new_machines() {
+    assert_passes(soak("soaklocked", Some(include_str!("locked.json")), &[]));
+}

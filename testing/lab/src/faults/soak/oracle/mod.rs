@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod health;
 pub(super) mod leaks;
+pub(super) mod trust;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,6 +22,7 @@ pub(super) enum Check {
     Recovery,
     Trace,
     Resources,
+    Trust,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -58,6 +60,7 @@ pub(super) fn judge(plan: &Plan, history: &History, mut violations: Vec<Violatio
     violations.extend(leaks::duplicates(plan, history));
     violations.extend(health::silent_outages(plan, history));
     violations.extend(health::wrong_traces(plan, history));
+    violations.extend(trust::interruptions(history));
     violations.sort_by(|one, other| one.time.total_cmp(&other.time));
     let counts = [
         ("steps", history.steps.len()),
