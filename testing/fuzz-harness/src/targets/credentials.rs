@@ -84,6 +84,7 @@ fn profile(name: &str) -> meshwork_api::connection::Profile {
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let secret = Secret::generate([1; 32]);
     let token = Token::new(&secret, ISSUER, ID, vec!["192.0.2.1".into(), "[2001:db8::1]:7000".into()]);
+    let token = token.expect("valid addresses");
     let record =
         TokenRecord { key_id: [1; 4], expires_s: 9, max_uses: Some(1), uses: 0, cluster: None, cluster_key_id: None };
     let mut ledger = Ledger::default();
@@ -101,6 +102,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let ephemeral_grant = serde_json::to_vec(&Tenure::new(&grant, true)).expect("valid JSON");
     let mut ephemeral_ledger = ledger.clone();
     ephemeral_ledger.mark_ephemeral(ID);
+    let mut certifying_ledger = ephemeral_ledger.clone();
+    certifying_ledger.set_limits(ID, [5; 32], super::trust::limits());
     let grant = serde_json::to_vec(&grant).expect("valid JSON");
     let (mut sender, mut byte) = (keychain(ISSUER, RECEIVER), 2);
     sender.rotate(&[Peer { id: RECEIVER, state: Presence::Alive, statuses: None }], &[PeerId([9; 16])], &mut || {
@@ -111,7 +114,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         frame::encode(&sender.offer(RECEIVER).expect("a member")),
         frame::encode(&sender.statuses()),
         sender.to_saved().expect("a rotated secret").to_vec(),
-        token.expect("valid addresses").to_text().as_bytes().to_vec(),
+        token.to_text().as_bytes().to_vec(),
         ID.to_string().into_bytes(),
         frame::encode(&Hello::Join { issuer: ISSUER, id: ID, opening: vec![1; 39] }),
         frame::encode(&JoinReply::Granted(grant.clone())),
@@ -121,5 +124,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         ephemeral_grant,
         ephemeral_ledger.to_saved(),
         serde_json::json!([profile("east"), profile("west")]).to_string().into_bytes(),
+        token.with_issuer_key(&[5; 32]).to_text().as_bytes().to_vec(),
+        certifying_ledger.to_saved(),
     ]
 }

@@ -26,6 +26,7 @@ mod state;
 mod subnet_routes;
 mod takeover;
 mod tcp_fallback;
+mod trust;
 mod tunnel;
 
 use crate::target::{Bound, Target};
@@ -81,6 +82,20 @@ pub const TARGETS: &[Target] = &[
     Target { name: "native", run: native::run, seeds: native::seeds, bound: bound(64, JSON, 4000, 1) },
     Target { name: "keys", run: keys::run, seeds: keys::seeds, bound: bound(16, 16, 200, 1) },
     Target { name: "credentials", run: credentials::run, seeds: credentials::seeds, bound: bound(256, FRAME, 4200, 4) },
+    Target {
+        name: "trust_documents",
+        run: trust::documents,
+        seeds: trust::document_seeds,
+        bound: bound(256, JSON, 8000, 20),
+    },
+    Target { name: "trust_file", run: trust::file, seeds: trust::file_seeds, bound: bound(256, JSON, 8000, 10) },
+    Target {
+        name: "trust_replication",
+        run: trust::replication,
+        seeds: trust::replication_seeds,
+        bound: bound(256, JSON, 8000, 10),
+    },
+    Target { name: "trust_join", run: trust::join, seeds: trust::join_seeds, bound: bound(256, JSON, 8000, 10) },
     Target {
         name: "admission",
         run: links::admission,
