@@ -80,11 +80,11 @@ async fn obtain_certificate(token: &Token) -> Result<Tenure<Grant>, String> {
     let directory = PathBuf::from(env::var_os(STATE_VARIABLE).ok_or(
 "the token is for a locked mesh, which hosts join with `meshctl join`; connect a cluster with `meshctl cluster connect`")?);
     let state = NodeState::open(&directory, &mut crate::support::random::fill).map_err(|error| error.to_string())?;
-    let request = JoinRequest::new(token, &state.identity(), env::var("MESHD_NICKNAME").unwrap_or_default());
-    let mut request = request.expect("the token is for a locked mesh");
     let stored = state.load().map_err(|error| error.to_string())?;
     let has_blocks = stored.parts.values().any(|block| block.holding == BlockState::Owned);
-    request.held = stored.ranges.last().filter(|_| has_blocks).map(|ranges| ranges.v4);
+    let held = stored.ranges.last().filter(|_| has_blocks).map(|ranges| ranges.v4);
+    let request = JoinRequest::new(token, &state.identity(), env::var("MESHD_NICKNAME").unwrap_or_default(), held);
+    let request = request.expect("the token is for a locked mesh");
     let (reply, answered) = present(token, frame::encode(&request)).await?;
     let forged = || format!("the answer of {answered} is not from the token's issuer; try another member's address");
     let (json, welcome): (Vec<u8>, _) = frame::decode(&reply, MAX_GRANT_BYTES).map_err(|_| forged())?;

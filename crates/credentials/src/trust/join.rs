@@ -1,6 +1,7 @@
 //! The messages between a joiner and its token's issuer. The member that relays them is not trusted.
 
 use aws_lc_rs::hmac;
+use ipnet::Ipv4Net;
 use meshwork_api::trust::SignedDocument;
 use meshwork_identity::Identity;
 use meshwork_wire::{PeerId, frame};
@@ -20,18 +21,18 @@ pub struct JoinRequest {
     pub token: TokenId,
     pub(super) name: String,
     pub(super) request: SignedDocument,
-    /// The range that the joiner cannot leave. It can only cause a refusal, so it needs no proof.
-    pub held: Option<ipnet::Ipv4Net>,
-    /// An HMAC of the token, the name and the request, under the key that only the token and its issuer have.
+    /// The range that the joiner cannot leave.
+    pub(super) held: Option<Ipv4Net>,
+    /// An HMAC of the other fields, under the key that only the token and its issuer have.
     proof: Vec<u8>,
 }
 
 impl JoinRequest {
     /// `None` for the token of an open mesh.
     #[must_use]
-    pub fn new(token: &Token, identity: &Identity, name: String) -> Option<Self> {
+    pub fn new(token: &Token, identity: &Identity, name: String, held: Option<Ipv4Net>) -> Option<Self> {
         let request = request_certificate(identity, token.issuer());
-        let mut new = Self { token: token.id(), name, request, held: None, proof: Vec::new() };
+        let mut new = Self { token: token.id(), name, request, held, proof: Vec::new() };
         new.proof =
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token.issuer_key()?), &new.proved()).as_ref().to_vec();
         Some(new)
@@ -47,7 +48,7 @@ impl JoinRequest {
     }
 
     fn proved(&self) -> Vec<u8> {
-        frame::encode(&(self.token, &self.name, &self.request))
+        frame::encode(&(self.token, &self.name, &self.request, self.held))
     }
 }
 

@@ -101,7 +101,11 @@ impl<'a> Planner<'a> {
             match Vec::from_iter(BTreeSet::from_iter(found.map(|(id, _)| id)))[..] {
                 [] => {}
                 [id] => return Ok(id),
-                _ => return Err(TrustError::Ambiguous(name.to_owned())),
+                ref several => {
+                    // The certificates of replaced hosts outlast their removal.
+                    let members = Vec::from_iter(several.iter().filter(|id| self.members.contains_key(id)));
+                    return if let [id] = members[..] { Ok(*id) } else { Err(TrustError::Ambiguous(name.to_owned())) };
+                }
             }
         }
         Err(TrustError::Unknown(name.to_owned()))
@@ -146,8 +150,8 @@ impl<'a> Planner<'a> {
             if !is_replaced(id, other) {
                 return Err(TrustError::NameInUse(claims.name.clone(), id));
             }
-            // One that still has blocks of a shared range may only be partitioned, so its operator decides.
-            if self.registry.own_range(other).is_some() || !self.members.contains_key(&id) {
+            // In a shared range, a revocation would also undo the removals that the predecessor has made.
+            if self.registry.own_range(other).is_some() {
                 statements.extend(self.revoke(&id.to_string()));
             }
         }

@@ -309,6 +309,7 @@ fn request(subject: u8, name: &str) -> JoinRequest {
         &Token::parse(&token.with_issuer_key(&TOKEN_KEY).to_text()).unwrap(),
         &key(subject),
         name.to_owned(),
+        None,
     )
     .unwrap()
 }

@@ -212,7 +212,7 @@ pub(super) fn replication_seeds() -> Vec<Vec<u8>> {
 fn request() -> JoinRequest {
     let token = Token::new(&Secret::generate([1; 32]), id(ISSUER), TokenId([3; 8]), vec!["192.0.2.1".to_owned()]);
     let token = token.expect("a valid address").with_issuer_key(&TOKEN_KEY);
-    JoinRequest::new(&token, key(JOINER), "store-7".to_owned()).expect("the token certifies")
+    JoinRequest::new(&token, key(JOINER), "store-7".to_owned(), None).expect("the token certifies")
 }
 
 fn welcome(request: &JoinRequest) -> SignedDocument {

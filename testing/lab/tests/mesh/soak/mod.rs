@@ -109,3 +109,9 @@ fn a_node_that_is_cut_off_as_it_joins_sends_nothing_unencrypted_to_a_connected_m
 fn a_locked_mesh_outlives_its_administrator_and_certifies_new_machines() {
     assert_passes(soak("soaklocked", Some(include_str!("locked.json")), &[]));
 }
+
+#[test]
+#[ignore = "takes minutes: make test-soak"]
+fn a_rebuilt_host_leaves_the_removals_of_its_predecessor_in_force() {
+    assert_passes(soak("soakremover", Some(include_str!("rebuilt_remover.json")), &[]));
+}

@@ -29,8 +29,7 @@ pub(in crate::faults::soak) fn disagreements(
         let is_own = |other| plan.share_mesh(Some(*host), Some(other));
         let first = reports.iter().find(|(other, _)| is_own(*other)).map_or(report, |(_, first)| first);
         let steps = history.steps.iter().filter(|(step, _)| step.action == Action::Revoke && is_own(step.host));
-        // There can be more revocations than steps, because a token revokes a departed host of the same name.
-        let revoked = first["revoked"].as_u64().max(Some(steps.count() as u64));
+        let revoked = steps.count();
         for (field, expected) in
             [("mode", json!("enforce")), ("root", json!(first["root"])), ("revoked", json!(revoked))]
         {
