@@ -39,6 +39,8 @@ pub(crate) struct Certificates {
     /// Neighbours whose gossip has arrived, but not yet the certificates by which it counts.
     synced: BTreeSet<PeerId>,
     review_at: Instant,
+    /// When the neighbours must hear of a change at the latest.
+    notify_by: Option<Instant>,
     unsaved: Arc<Notify>,
 }
 
@@ -47,7 +49,7 @@ impl Certificates {
         publish(now, mesh);
         let (replication, (differing, synced, unsaved)) =
             (Replication::new(mesh.trust().registry(), random::number()), Default::default());
-        Self { identity, replication, differing, synced, review_at: now, unsaved }
+        Self { identity, replication, differing, synced, review_at: now, notify_by: None, unsaved }
     }
 
     /// Notified when the registry has to be saved.
@@ -99,15 +101,21 @@ impl Certificates {
 
     /// Sends what is due, and returns the changes that the other components have yet to see.
     pub(crate) fn update(&mut self, now: Instant, mesh: &mut Mesh, links: &Links) -> Option<Changes> {
-        let changes = mesh.registry_mut().take_changes();
+        let (changes, grace) = (mesh.registry_mut().take_changes(), mesh.gossip().backoff() * 2);
+        self.replication.set_grace(grace);
         if let Some(changes) = &changes {
             publish(now, mesh);
             self.unsaved.notify_one();
-            links.peers().filter(|peer| !mesh.is_in_other_mesh(*peer)).for_each(|peer| self.replication.notify(peer));
             self.differing.extend(&changes.subjects);
+            // One notice can cover several pages of certificates.
+            let delay = if changes.root || changes.revocations { Duration::ZERO } else { REVIEW_INTERVAL + grace };
+            self.notify_by = Some(self.notify_by.map_or(now + delay, |by| by.min(now + delay)));
+        }
+        if self.notify_by.take_if(|by| now >= *by || !self.replication.is_reading(now)).is_some() {
+            links.peers().filter(|peer| !mesh.is_in_other_mesh(*peer)).for_each(|peer| self.replication.notify(peer));
         }
         if now >= self.review_at {
-            self.review_at = now + REVIEW_INTERVAL;
+            self.review_at = now + REVIEW_INTERVAL + grace;
             self.review(mesh, links);
         }
         for (peer, message) in self.replication.poll(now, mesh.trust().registry()) {

@@ -19,8 +19,8 @@ const MAX_PAGE: usize = 15_000;
 const PAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// After this long without a page, the next peer is asked. A late page still counts.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A second source keeps a silent one from delaying a revocation.
-const MAX_FETCHES: usize = 2;
+/// How many timeouts a peer waits for others, so that no source can hold up a revocation.
+const MAX_WAITS: u32 = 3;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Head {
@@ -51,7 +51,7 @@ struct Peer {
     read: u64,
     /// This node's last position when it first refused one of those documents.
     refused_at: Option<u64>,
-    asked: Option<Instant>,
+    is_asked: bool,
     next_fetch: Instant,
     next_page: Instant,
 }
@@ -62,6 +62,9 @@ pub struct Replication {
     generation: u64,
     peers: BTreeMap<PeerId, Peer>,
     outbox: Vec<(PeerId, Body)>,
+    /// The peer that is being read, and until when it has precedence.
+    source: Option<(PeerId, Instant)>,
+    timeout: Duration,
 }
 
 impl Replication {
@@ -74,7 +77,20 @@ impl Replication {
             generation,
             peers: BTreeMap::new(),
             outbox: Vec::new(),
+            source: None,
+            timeout: PAGE_TIMEOUT,
         }
+    }
+
+    /// Waits longer for pages, on a node that is short of CPU.
+    pub fn set_grace(&mut self, grace: Duration) {
+        self.timeout = PAGE_TIMEOUT + grace;
+    }
+
+    /// Whether a peer is in the middle of delivering documents.
+    #[must_use]
+    pub fn is_reading(&self, now: Instant) -> bool {
+        self.source.is_some_and(|(peer, until)| now < until && self.peers.get(&peer).is_some_and(Peer::has_more))
     }
 
     /// Compares registries with a peer.
@@ -90,7 +106,7 @@ impl Replication {
     /// Handles a message. Invalid messages and documents are ignored.
     pub fn receive(&mut self, now: Instant, registry: &mut Registry, (from, source): (PeerId, Source), bytes: &[u8]) {
         let Ok((head, body)) = frame::decode::<(Head, Body)>(bytes, MAX_MESSAGE) else { return };
-        let new = Peer { head, read: 0, refused_at: None, asked: None, next_fetch: now, next_page: now };
+        let new = Peer { head, read: 0, refused_at: None, is_asked: false, next_fetch: now, next_page: now };
         let peer = self.peers.entry(from).or_insert(new);
         if std::mem::replace(&mut peer.head, head).run != head.run {
             (peer.read, peer.refused_at) = (0, None);
@@ -102,13 +118,15 @@ impl Replication {
                 peer.next_page = now + PAGE_INTERVAL / 2;
                 self.outbox.push((from, page(registry, after)));
             }
-            Body::Page { after, last, documents } if peer.asked.is_some() && after == peer.read => {
-                (peer.read, peer.asked, peer.next_fetch) = (last, None, now + PAGE_INTERVAL);
+            Body::Page { after, last, documents } if peer.is_asked && after == peer.read => {
+                (peer.read, peer.is_asked, peer.next_fetch) = (last, false, now + PAGE_INTERVAL);
+                let before = registry.version();
                 for document in documents {
                     if registry.insert(document, source).is_err() {
                         peer.refused_at.get_or_insert(registry.version().0);
                     }
                 }
+                self.source = (registry.version() != before).then_some((from, now + self.timeout));
             }
             Body::Reply | Body::Fetch { .. } | Body::Page { .. } => {}
         }
@@ -125,17 +143,22 @@ impl Replication {
             // A refused document may have preceded one that it depends on.
             let may_succeed = peer.read >= peer.head.last && peer.refused_at.is_some_and(|then| then < last);
             if peer.head.digest == self.head.digest {
-                (peer.read, peer.refused_at, peer.asked) = (peer.head.last, None, None);
+                (peer.read, peer.refused_at, peer.is_asked) = (peer.head.last, None, false);
             } else if may_succeed || has_new_signers && (registry.awaited().is_some() || registry.root().is_none()) {
-                (peer.read, peer.refused_at, peer.asked) = (0, None, None);
+                (peer.read, peer.refused_at, peer.is_asked) = (0, None, false);
             }
         }
-        let free = MAX_FETCHES.saturating_sub(self.deadlines(now).count());
-        let mut due = Vec::from_iter(self.peers.iter_mut().filter(|(_, it)| it.has_more() && now >= it.next_fetch));
-        due.sort_by_key(|(_, peer)| peer.next_fetch);
-        for (id, peer) in due.into_iter().take(free) {
-            (peer.asked, peer.next_fetch) = (Some(now), now + PAGE_TIMEOUT);
-            self.outbox.push((*id, Body::Fetch { after: peer.read }));
+        let due = self.peers.iter().filter(|(id, peer)| self.turn(**id, peer).is_some_and(|turn| now >= turn));
+        let mut due = Vec::from_iter(due.map(|(id, peer)| (peer.next_fetch, *id)));
+        due.sort_unstable();
+        for (_, id) in due {
+            if self.peers.get(&id).and_then(|peer| self.turn(id, peer)).is_some_and(|turn| now >= turn)
+                && let Some(peer) = self.peers.get_mut(&id)
+            {
+                (peer.is_asked, peer.next_fetch) = (true, now + self.timeout);
+                self.source = Some((id, peer.next_fetch));
+                self.outbox.push((id, Body::Fetch { after: peer.read }));
+            }
         }
         self.outbox.drain(..).map(|(peer, body)| (peer, frame::encode(&(self.head, body)))).collect()
     }
@@ -143,10 +166,7 @@ impl Replication {
     /// When the next page can be requested.
     #[must_use]
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        if self.deadlines(now).count() >= MAX_FETCHES {
-            return self.deadlines(now).min();
-        }
-        self.peers.values().filter(|peer| peer.has_more()).map(|peer| peer.next_fetch).min()
+        self.peers.iter().filter_map(|(id, peer)| self.turn(*id, peer)).min().map(|turn| turn.max(now))
     }
 
     /// Whether this node has read all that a peer is known to have.
@@ -155,9 +175,12 @@ impl Replication {
         self.peers.get(&peer).is_some_and(|peer| !peer.has_more())
     }
 
-    /// When the pending requests time out.
-    fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> {
-        self.peers.values().filter_map(|peer| Some(peer.asked? + PAGE_TIMEOUT)).filter(move |deadline| now < *deadline)
+    /// When a peer may be asked. Peers mostly have the same documents, so the others wait while one delivers.
+    fn turn(&self, id: PeerId, peer: &Peer) -> Option<Instant> {
+        let other =
+            self.source.filter(|(source, _)| *source != id && self.peers.get(source).is_some_and(Peer::has_more));
+        let latest = peer.next_fetch + self.timeout * MAX_WAITS;
+        peer.has_more().then(|| other.map_or(peer.next_fetch, |(_, until)| until.clamp(peer.next_fetch, latest)))
     }
 }
 
